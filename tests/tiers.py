@@ -18,6 +18,12 @@ def exhaustive(*values: object) -> object:
     return pytest.param(*values, marks=pytest.mark.exhaustive)
 
 
+def selected_values(request: pytest.FixtureRequest, parameter: str) -> set[object]:
+    """Return the values of a parameter in the selected tests of this file, so that a fixture can skip the others."""
+    tests = [item for item in request.session.items if item.path == request.path and hasattr(item, "callspec")]
+    return {test.callspec.params[parameter] for test in tests if parameter in test.callspec.params}
+
+
 def keep_only_first_case_in_ci(item: pytest.Item) -> None:
     """Give a slow case to `make test-release` if CI already has a slow case of the same test.
 

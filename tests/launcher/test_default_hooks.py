@@ -188,6 +188,7 @@ list(DataLoader(["0007.jpg"], num_workers=1, multiprocessing_context="fork", col
 """
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_dataloader_failure_shows_the_original_exception():
     run(LOADS.format("open(names[0])"))

@@ -54,6 +54,7 @@ def test_the_drill_finds_what_the_dict_cannot_see(row, tmp_path, monkeypatch):
     assert row in [finding.part for finding in verdict.findings if finding.result is Result.NOT_RESTORED], verdict
 
 
+@pytest.mark.before_release
 def test_the_copies_for_a_save_are_no_moving_average(tmp_path, monkeypatch):
     """The copy of BatchNorm's variance looks like an average of that layer's weight."""
     monkeypatch.chdir(tmp_path)

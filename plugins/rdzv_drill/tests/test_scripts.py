@@ -131,6 +131,7 @@ def test_a_planted_fault_is_named_and_no_other(drill, words, part, detail):
     assert detail in faults[part]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
@@ -219,6 +220,7 @@ def test_a_correct_trainer_passes_all_trials(drill, words, seed, monkeypatch):
     assert {one.is_damaged for one in verdict.checkpoints} == {False}
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("words", "script", "options", "what", "how"),
     [
@@ -292,6 +294,7 @@ def test_a_fault_of_a_fine_tune_is_named(drill, words, part, detail):
     assert detail in rows(verdict, Result.NOT_RESTORED).get(part, ""), as_text(verdict, None)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("words", "script", "kill_at", "step"),
     [
@@ -315,6 +318,7 @@ def test_a_checkpoint_that_is_overwritten_in_place_is_named(drill, words):
     assert "checkpoint.pt (damaged)" in as_text(verdict, None)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("may_overwrite", [False, True])
 def test_torch_overwrites_an_old_checkpoint_only_if_it_may(drill, may_overwrite, tmp_path):
     (old := tmp_path / "checkpoint.pt").write_bytes(b"old")

@@ -55,6 +55,7 @@ def start() -> Iterator[Callable[..., subprocess.Popen[str]]]:
             time.sleep(0.05)
 
 
+@pytest.mark.before_release
 def test_the_demo_tells_its_story_and_ends_well(start, tmp_path):
     shell = {"GLOO_SOCKET_IFNAME": "ib9", "RDZV_RUN_KEY_FILE": "/no/key", "LOGLEVEL": "ERROR"}  # each would break it
     milestones.watch(tmp_path)
@@ -81,7 +82,6 @@ def test_the_demo_tells_its_story_and_ends_well(start, tmp_path):
     assert said.endswith("\ndemo: ok\n")
 
 
-@pytest.mark.before_release
 def test_ctrl_c_ends_everything(start, tmp_path):
     process = start("--json", f"--folder={tmp_path}")
     diary = tmp_path / "node-a.jsonl"

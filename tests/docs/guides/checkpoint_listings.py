@@ -10,6 +10,7 @@ of ``KILLED_STEPS``, or a write of the listing itself on rank 0. The last result
 
 from __future__ import annotations
 
+import gc
 import io
 import itertools
 import json
@@ -31,6 +32,7 @@ import torch.distributed as dist
 from fsspec import url_to_fs
 from torch import save as plain_save
 
+import rdzv_training.plain.loop  # noqa: F401 - nor this one
 from rdzv_core.worker.checkpoints import Checkpoints
 from tests.docs.guides.reader import blocks
 
@@ -238,5 +240,6 @@ def sweep(folder: Path, base: str, heading: str) -> list[dict]:
 
 
 if __name__ == "__main__":
+    gc.freeze()  # or each fork would visit, and so copy, the objects of torch
     _, top, base, *headings = sys.argv
     print(json.dumps({heading: sweep(Path(top, heading), base, heading) for heading in headings}))

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from tests.docs.guides.reader import ROOT, blocks
+from tests.tiers import before_release, selected_values
 from tests.training.folders.io_errors import failing_with_io_error
 
 PAGE = "docs/checkpoints.md"
@@ -23,6 +24,8 @@ RESULTS = {
     "Your save function": {},
     "If you manage your own checkpoints": {"files": {"step-000000009.pt": 9, "step-000000010.pt": 10}},
 }
+IN_CI = {"Keep the best model", "Continue an earlier run", "Your save function"}
+"""A dict with epochs, a dict with steps, and a save function."""
 
 
 def run_listings(folder, place, *headings):
@@ -34,15 +37,15 @@ def run_listings(folder, place, *headings):
 
 
 @pytest.fixture(scope="module")
-def results(tmp_path_factory):
-    return run_listings(tmp_path_factory.mktemp("jobs"), "checkpoints", *RESULTS)
+def results(request, tmp_path_factory):
+    return run_listings(tmp_path_factory.mktemp("jobs"), "checkpoints", *sorted(selected_values(request, "heading")))
 
 
 @pytest.mark.slow
 @pytest.mark.needs_torch
 @pytest.mark.timeout(600)
 @pytest.mark.xdist_group("checkpoints-page")
-@pytest.mark.parametrize("heading", RESULTS)
+@pytest.mark.parametrize("heading", [name if name in IN_CI else before_release(name) for name in RESULTS])
 def test_a_listing_gives_the_same_result_after_a_kill_at_any_moment(results, heading):
     expected = {"ranks": [10, 10], **RESULTS[heading]}
 

@@ -124,6 +124,7 @@ def test_a_killed_launcher_is_missed_by_the_v2_api_too(etcd_job, end):
     job.expect_to_end_well("a", "c")
 
 
+@pytest.mark.before_release
 def test_a_leader_whose_requests_get_no_answers_loses_its_lease(etcd_job, server, end):
     """etcd renews a lease at a request that needs no answer before it."""
     conf = {**CONF, **FEWER_AT_FIRST, "peer_connections": False, "last_call_timeout": 0.2, "read_timeout": 0.5}

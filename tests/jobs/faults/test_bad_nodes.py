@@ -123,6 +123,7 @@ def test_a_job_that_gets_nowhere_ends_on_all_nodes(make):
     wait_until_all_say(job, "the workers on 127.0.0.2 failed")
 
 
+@pytest.mark.before_release
 def test_a_failure_counts_although_its_node_comes_back_last(make):
     program = (
         "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf', flush=True); time.sleep(600)"

@@ -27,6 +27,7 @@ def make(job_over_any_store):
     return partial(job_over_any_store, worker="snippet", max_restarts=100)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("error", "blamed"),
     [("RuntimeError('[gloo/transport/tcp/pair.cc:547] Connection closed')", "127.0.0.2"), ("KeyError('loss')", "")],
@@ -138,6 +139,7 @@ def test_a_fault_that_reaches_the_other_host_a_moment_later_drains_nobody(make):
     job.expect_to_end_well()
 
 
+@pytest.mark.before_release
 def test_a_node_that_never_reports_progress_does_not_prevent_the_restart(make):
     job = make("2", conf={**STEADY, "stall_timeout": 1})
     start(job, "a", HEAD + "worker.progress(1); worker.progress(2); time.sleep(600)")
@@ -147,6 +149,7 @@ def test_a_node_that_never_reports_progress_does_not_prevent_the_restart(make):
     wait_for_history(job, "the job stopped at step 2")
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("steps", ["[8, 9, 0, 1]", "[20 - life]"], ids=["counts anew", "resumes elsewhere"])
 def test_steps_that_are_counted_per_epoch_do_not_end_a_job(make, steps):
     job = make("1", conf={**STEADY, "max_rounds_without_progress": 1})

@@ -68,6 +68,7 @@ def test_a_hang_ends_and_its_host_is_named(run, deed, wait, place):
     assert ("waiting for a DataLoader in __iter__ (stock.py:" in reason) == deed.endswith("_loader")
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("deed", "sign"), [("evaluates", "runs Python code"), before_release("spins_like_cuda", "computes|runs")]
 )
@@ -118,6 +119,7 @@ def test_a_rank_that_works_may_keep_the_others_waiting(run, tmp_path, deeds):
     assert not stalls(job)
 
 
+@pytest.mark.before_release
 def test_a_rank_that_exits_right_after_its_long_work_leaves_no_hang_behind(run, tmp_path):
     job = run("evaluates", "--lingers=3")
     job.wait(lambda: "it works in evaluates" in logs(job), "the leader's warning")

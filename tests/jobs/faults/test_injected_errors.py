@@ -120,6 +120,7 @@ def test_a_launcher_survives_an_exception_or_exits_with_75_and_the_job_finishes(
     assert any(hits), f"no job has called any of {places}"
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.needs_torch
 @pytest.mark.timeout(600)

@@ -60,6 +60,7 @@ def test_accident_in_a_running_job_gives_75_and_the_spare_takes_over(job_over_an
     assert SECRET not in stored
 
 
+@pytest.mark.before_release
 def test_accident_gives_1_without_fail_when_drained(job_over_any_store: MakeJob, end):
     job = job_over_any_store("1", arguments=[f"--until={end}"])
     first = start(job, "first")
@@ -82,6 +83,7 @@ def test_missing_program_on_the_first_node_gives_1(job_over_any_store: MakeJob):
     assert "FileNotFoundError" in node.log()
 
 
+@pytest.mark.before_release
 def test_verdicts_give_1_to_nodes_that_have_found_a_running_job(job_over_any_store: MakeJob, end):
     job = job_over_any_store("1:2", arguments=[f"--until={end}"], conf=REPLACED)
     start(job, "first")

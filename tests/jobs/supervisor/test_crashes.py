@@ -102,6 +102,7 @@ def test_an_exception_is_named_although_its_worker_hangs_at_exit_and_the_waiter_
     expect_everywhere(job, r"the workers on 127.0.0.2 failed: rank 1 raised an exception \(KeyError at train.py:\d+\);")
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("crash", ["sys.exit(1)", "raise KeyError('loss')"])
 def test_no_host_is_drained_for_what_the_default_hooks_record(run, crash):
     program = f"if life: sys.exit()\nready()\nif rank == 1: wait_for('failing-0'); {crash}{LOSES_ITS_PEER}"

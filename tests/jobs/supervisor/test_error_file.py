@@ -44,6 +44,7 @@ def test_only_the_preempted_node_of_a_successful_job_writes_an_error_file(job_ov
     assert [path.name for path in job.folder.glob("*.json")] == ["preempted.json"]
 
 
+@pytest.mark.before_release
 def test_member_and_spare_of_a_closed_run_write_its_reason(job_over_any_store, end):
     job = job_over_any_store("1", arguments=[f"--until={end}"], conf={**CONF, "exit_timeout": 0})
     start(job, "member")

@@ -88,6 +88,7 @@ def test_worker_that_misses_the_sigterm_of_a_restart_needs_no_sigkill(job):
     assert "Killing" not in node.log()
 
 
+@pytest.mark.before_release
 def test_worker_that_misses_the_sigterm_of_an_ending_launcher_needs_no_sigkill(job):
     node = start(job, ["torchrun"], MISSES_A_SIGTERM, "leave_notice=600s")
 

@@ -200,6 +200,7 @@ def test_a_notice_by_command_does_not_run_a_handler_that_would_end_a_save(make_j
     assert all("has saved its shard" in node.log() for node in job.nodes.values()), job.story()
 
 
+@pytest.mark.before_release
 def test_a_notice_command_that_is_true_from_the_start_gives_69(make_job, tmp_path):
     job = make_job("1", backend="folder", endpoint=f"{tmp_path}/rdzv", worker="snippet")
     job.arguments = ["import signal; signal.pause()"]

@@ -95,6 +95,7 @@ def test_a_lost_member_has_not_finished(run):
     assert "lost: 127.0.0.2 (rank 1); 1 of 2 members of round 1 have finished" in a.log()
 
 
+@pytest.mark.before_release
 def test_a_node_that_leaves_early_disturbs_nobody_and_rank_0_stays(run):
     job, a, b, c = run("3", "abc", {"finish_timeout": 0})
     ends(a), ends(b)
@@ -157,6 +158,7 @@ def test_a_run_that_is_closed_by_hand_has_a_status_of_its_own(run):
     assert job.statuses() == {"a": 71, "b": 71}
 
 
+@pytest.mark.before_release
 def test_a_second_job_with_the_default_id_is_refused_and_a_spare_is_not(run):
     job, a = run("1", "a", run_id="none")
     spare, other = job.start("spare"), job.start("other", "--another-experiment")
@@ -168,6 +170,7 @@ def test_a_second_job_with_the_default_id_is_refused_and_a_spare_is_not(run):
     assert "which has ended without it" in spare.log()
 
 
+@pytest.mark.before_release
 def test_a_spare_whose_command_no_member_has_run_does_not_exit_with_0(run):
     job, a = run("1", "a")
     spare, other = job.start("spare"), job.start("other", "--another-experiment")

@@ -142,6 +142,7 @@ Path("complete").touch()
     assert (job.folder / "complete").exists()
 
 
+@pytest.mark.before_release
 def test_the_cause_is_chosen_when_the_evidence_is_in(run):
     program = """
 from rdzv_core import worker
@@ -191,6 +192,7 @@ def test_a_worker_whose_handler_does_not_end_it_is_killed_after_a_loss(run, vari
     assert f"{KILLS} 0: they have not ended {seconds:g} s after SIGTERM" in first.log()
 
 
+@pytest.mark.before_release
 def test_sibling_of_a_failed_worker_is_killed_soon_although_it_writes_a_log(run):
     chatty = """
 def chat():
@@ -267,6 +269,7 @@ def test_all_ranks_save_after_one_nodes_sigterm_and_the_next_round_finds_that(ru
     assert KILLS not in survivor.log()
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("is_killed", [False, True], ids=["its worker ends", "it is killed"])
 def test_a_blocked_survivor_waits_only_while_the_workers_of_the_leaving_node_live(run, is_killed):
     job, survivor, leaving = run(SAVES_AFTER_ITS_STEP, "1:2", conf={"kill_timeout": 0.1})
@@ -382,6 +385,7 @@ def test_functions_that_have_returned_are_not_waited_for(run):
     assert "rank 1 exited with status 1 (ZeroDivisionError" in node.log().splitlines()[-1]
 
 
+@pytest.mark.before_release
 def test_a_process_that_outlives_sigkill_takes_its_node_out(run):
     """No process is unkillable here, so the launcher's SIGKILL is lost instead."""
     path = os.pathsep.join(filter(None, [str(Path(__file__).with_name("unkillable")), os.getenv("PYTHONPATH")]))
@@ -573,6 +577,7 @@ def test_a_script_that_leaves_at_its_own_news_of_a_preemption_has_not_finished(r
     wait_for_log(job, node, "so they have not finished")
 
 
+@pytest.mark.before_release
 def test_a_job_that_only_loses_nodes_gets_nowhere(run):
     job, first, *others = run("ready(); wait_for('never')", "1:3", 3, {"max_rounds_without_progress": 2})
     for lives, lost in enumerate(others, 1):
@@ -599,6 +604,7 @@ def test_a_job_of_fixed_size_without_restarts_fails_when_a_node_vanishes(run, nu
     assert f"ERROR Failed: {cause}; with --max-restarts=0" in survivor.log().splitlines()[-1]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("victim", [0, 1])
 def test_after_sigterm_it_waits_for_a_replacement(run, victim):
     job, *nodes = run("ready(); wait_for('replaced')", "2", conf={"exit_timeout": 0})

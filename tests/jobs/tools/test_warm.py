@@ -115,6 +115,7 @@ def test_a_spare_starts_warm_and_the_history_says_what_the_restart_cost(make: Ma
     job.wait(lambda: subprocess.check_output(history).count(b"the restart cost") == 1, "the history")
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     "variables",
     [{}, {"RDZV_HANG_TIMEOUT": "5m", "RDZV_RUN_KEY": "a-long-key-" * 4, "TORCHELASTIC_ENABLE_FILE_TIMER": "1"}],

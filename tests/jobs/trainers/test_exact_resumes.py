@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -96,12 +95,6 @@ def test_each_rank_resumes_its_own_stream_whatever_its_state_contains(tmp_path, 
     assert totals["ours"].resumes == RESUMES_OF_A_SEED
 
 
-@pytest.fixture(scope="module")
-def forks() -> Iterator[ForkServer]:
-    with ForkServer(["lightning", "transformers.trainer"], [TRAINERS]) as server:
-        yield server
-
-
 def start_two_nodes(make_job: MakeJob, forks: ForkServer, endpoint: str, trainer: str, fields: dict, kill: int) -> Job:
     job = make_job("2", backend="redis", endpoint=endpoint, worker="exact", fork_server=forks, patience=180)
     work = job.folder / "work"
@@ -134,7 +127,7 @@ ON_SEVERAL_RANKS = pytest.mark.skipif(IS_OLDEST, reason="on CPUs, Transformers 4
 @pytest.mark.needs_trainers
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.xdist_group("exact")  # one process pays for the imports
+@pytest.mark.xdist_group("listings")  # one process pays for the imports
 @pytest.mark.parametrize(
     ("trainer", "fields"),
     [

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.jobs.launcher import TRAINERS, python_path
+from tests.tiers import before_release, selected_values
 
 pytestmark = [
     pytest.mark.needs_torch,
@@ -40,6 +41,8 @@ EXACT = {
 }
 KILLS = [(3,), (6,), (5, 8), (11, 13)]
 """The batches, over all epochs, in which one job is killed."""
+KILLS_IN_CI = KILLS if IS_OLDEST else [(6,), (5, 8)]
+"""At the start of an epoch, at its end, and within it. The other kills wait for a release."""
 
 STOPS = {"stop": {"patience": 1}, "improves_by": -1, "save_steps": None}
 """It stops after the second epoch, at step 12."""
@@ -58,6 +61,13 @@ SWA = {"average": "swa"}
 AVERAGED = SWA if IS_OLDEST else {"average": "ema"}  # Lightning 2.5 has no EMA
 RESTARTS = {
     "callbacks among the hyperparameters": ({"pickles_callbacks": True, "stop": {}}, (9,)),
+    "a loader among the hyperparameters": ({"pickles_loader": True}, (9,)),
+    "a stream twice in one epoch": ({"loader": "stream without a state"}, (3, 5)),
+    "a stream in a process twice in one epoch": ({"loader": "stream without a state, in a process"}, (3, 5)),
+    "an eager sampler": ({"loader": "eager sampler"}, (3, 9, 11)),
+    "an eager sampler, and a process": ({"loader": "eager sampler, and a process"}, (3, 9)),
+    "an eager sampler, and a kept process": ({"loader": "eager sampler, and a kept process"}, (3, 9)),
+    "a lazy sampler below a state": ({"loader": "stateful and weighted"}, (3, 9)),
     "state in another type than the weights": ({"optimizer": "precise", "trainer": {"precision": "bf16-true"}}, (9,)),
     "swa within an epoch": (SWA, (9, 11)),
     "swa before its extra epoch": (SWA, (19,)),
@@ -84,11 +94,6 @@ def start(scene, kill=None, *, has_callback=True):
 PLAYS = {
     **{name: [start(scene)] for name, scene in EXACT.items()},
     **{f"{name} alone": [start(scene, has_callback=False)] for name, scene in EXACT.items()},
-    **{
-        f"{name} {kills}": [start(scene, kill) for kill in (*kills, None)]
-        for name, scene in EXACT.items()
-        for kills in KILLS
-    },
     **{name: [start(first), start(second)] for name, (first, second, _) in STEPS_AFTER_A_STOP.items()},
     "stop without our entry": [start(STOPS, has_callback=False), start(STOPS)],
     "backbone without our entry": [start({"unfreezes": True}, 13, has_callback=False), start({"unfreezes": True})],
@@ -113,9 +118,15 @@ PLAYS = {
 
 
 @pytest.fixture(scope="module")
-def results(tmp_path_factory):
+def results(request, tmp_path_factory):
+    killed = {
+        f"{name} {kills}": [start(scene, kill) for kill in (*kills, None)]
+        for name, scene in EXACT.items()
+        for kills in KILLS
+        if kills in selected_values(request, "kills")
+    }
     folder = tmp_path_factory.mktemp("scenes")
-    (folder / "plays.json").write_text(json.dumps(PLAYS))
+    (folder / "plays.json").write_text(json.dumps(PLAYS | killed))
 
     command = [sys.executable, Path(__file__).with_name("lightning_scenes.py"), "plays.json", "results.json"]
     path = os.pathsep.join([python_path(TRAINERS), str(Path(__file__).parents[3])])
@@ -125,7 +136,7 @@ def results(tmp_path_factory):
     return json.loads((folder / "results.json").read_text())
 
 
-@pytest.mark.parametrize("kills", KILLS, ids=str)
+@pytest.mark.parametrize("kills", [each if each in KILLS_IN_CI else before_release(each) for each in KILLS], ids=str)
 @pytest.mark.parametrize("name", EXACT)
 def test_killed_training_ends_with_the_undisturbed_bits_and_no_warning(results, name, kills):
     """This also fails if Lightning has moved a private name, because the callback then warns."""

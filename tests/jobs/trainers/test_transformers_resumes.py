@@ -15,6 +15,7 @@ import pytest
 from packaging.version import Version
 
 from tests.jobs.launcher import TRAINERS, python_path
+from tests.tiers import before_release, selected_values
 
 pytestmark = [
     pytest.mark.needs_torch,
@@ -65,6 +66,10 @@ ADAPTERS = {
     "other buffers beside LoRA": (LLAMA | {"adapter": ["lora", "spectral norm"], "ours": "rendezvous"}, KILLED),
     "a projector, and late callbacks": (LLAMA | {"adapter": ["lora", "projector"], "ours": "added late"}, KILLED),
     "a layer that is frozen later": (LLAMA | {"adapter": ["lora", "norms"], "callbacks": ["Freezes"]}, KILLED),
+    "a layer that SGD trains, and that is frozen later": (
+        LLAMA | {"adapter": ["lora", "norms"], "callbacks": ["Freezes"], "optim": "sgd"},
+        KILLED,
+    ),
     "add_adapter()": (LLAMA | {"adapter": ["added", None]}, KILLED),
     "a compiled adapter": (LLAMA | {"adapter": ["compiled", "norms"]}, KILLED),
     "two adapters": (LLAMA | {"adapter": ["two", None]}, KILLED),
@@ -129,6 +134,7 @@ OTHERS = {
     "a callback moves each save": ({"max_steps": 4, "ours": "first", "callbacks": ["MovesAway"]}, [{}]),
     "no more patience": (PATIENT, [{}, {"patience": []}]),
     "more steps": ({"max_steps": 6}, [{}, {"max_steps": 8}]),
+    "a hook ends each epoch": ({"callbacks": ["Shrinks"], "eval_strategy": "no", "max_steps": 8}, [{"kill": 5}, {}]),
     "an urgent save": (BY_EPOCHS, [{"stop": 4}]),
 }
 
@@ -145,11 +151,54 @@ TWO_RANKS = (
 MIXED = {} if IS_OLDEST else {"mixed": (BY_EPOCHS | {"max_steps": 6, "ours by rank": ["quiet", "none"]}, AFTER_THE_END)}
 EXACT = WEIGHTS | LOOPS | ENDS | TWO_RANKS
 
+VARIANTS = {
+    "a subclass",
+    "experts",
+    "renamed parts",
+    "only RendezvousCallback",
+    "callbacks that are added late",
+    "a restart that needs no download",
+    "a script that loads the checkpoint",
+    "a trainer that loads a tensor of its own",
+    "other buffers beside LoRA",
+    "a projector, and late callbacks",
+    "a layer that is frozen later",
+    "a layer that SGD trains, and that is frozen later",
+    "add_adapter()",
+    "a compiled adapter",
+    "two adapters",
+    "the encoder of a prompt",
+    "the format of the memory",
+    "restored patience",
+    "two restored kinds of patience",
+    "patience by epochs",
+    "random samples after each step",
+    "random samples in parts",
+    "random samples of torch's loader",
+    "persistent workers",
+    "the projection of a prefix",
+    "Adafactor with bfloat16, and late callbacks",
+    "unknown names, and late callbacks",
+    "a batch sampler with an epoch",
+}
+"""These vary a scene that CI plays. They wait for a release, unless the oldest trainers are tested."""
+
+
+def each_scene(scenes: dict[str, tuple]) -> pytest.MarkDecorator:
+    cases = [before_release(name) if name in VARIANTS and not IS_OLDEST else name for name in scenes]
+    return pytest.mark.parametrize("scene", cases)
+
 
 @pytest.fixture(scope="module")
-def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+def results(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    unselected = VARIANTS - selected_values(request, "scene")
+
+    def leave_out_unselected(scenes: dict[str, tuple]) -> dict[str, tuple]:
+        return {name: scene for name, scene in scenes.items() if name not in unselected}
+
     folder = tmp_path_factory.mktemp("resumes")
-    question = json.dumps([WEIGHTS | LOOPS | ENDS | REFUSALS | OTHERS, TWO_RANKS | MIXED])
+    one_rank = WEIGHTS | LOOPS | ENDS | REFUSALS | OTHERS
+    question = json.dumps([leave_out_unselected(one_rank), leave_out_unselected(TWO_RANKS | MIXED)])
     command = [sys.executable, Path(__file__).with_name("transformers_resumes.py"), question]
     path = f"{python_path(TRAINERS)}:{ROOT}"
     variables = {**os.environ, "PYTHONPATH": path, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
@@ -158,7 +207,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return json.loads((folder / "answer.json").read_text())
 
 
-@pytest.mark.parametrize("scene", EXACT)
+@each_scene(EXACT)
 def test_a_restarted_job_ends_as_an_undisturbed_job(results: dict[str, Any], scene: str):
     calm, starts = results[scene]["calm"], results[scene]["starts"]
 
@@ -171,19 +220,19 @@ def test_a_restarted_job_ends_as_an_undisturbed_job(results: dict[str, Any], sce
     assert saved == calm["saved"]
 
 
-@pytest.mark.parametrize("scene", EXACT)
+@each_scene(EXACT)
 def test_our_callbacks_do_not_change_an_undisturbed_training(results: dict[str, Any], scene: str):
     for fact in ("steps", "saved", "evaluations"):
         assert results[scene]["calm"][fact] == results[scene]["alone"][fact], fact
 
 
-@pytest.mark.parametrize("scene", WEIGHTS)
+@each_scene(WEIGHTS)
 def test_the_best_model_has_all_weights_of_its_step(results: dict[str, Any], scene: str):
     calm = results[scene]["calm"]
     assert calm["weights"] == calm["saved"]["4"] != calm["saved"]["8"]
 
 
-@pytest.mark.parametrize("scene", ENDS)
+@each_scene(ENDS)
 def test_a_training_that_was_over_neither_steps_nor_evaluates_nor_saves(results: dict[str, Any], scene: str):
     first, second = results[scene]["starts"]
 
@@ -192,7 +241,7 @@ def test_a_training_that_was_over_neither_steps_nor_evaluates_nor_saves(results:
     assert any("remove EarlyStoppingCallback" in warning for warning in second["warnings"]) == ("early" in scene)
 
 
-@pytest.mark.parametrize("scene", REFUSALS)
+@each_scene(REFUSALS)
 def test_a_weight_without_a_place_stops_the_job_and_keeps_its_checkpoints(results: dict[str, Any], scene: str):
     first, second = results[scene]["starts"]
 
@@ -205,6 +254,13 @@ def test_a_weight_without_a_place_stops_the_job_and_keeps_its_checkpoints(result
 @pytest.mark.parametrize(("scene", "steps"), [("no more patience", [*range(11, 17)]), ("more steps", [7, 8])])
 def test_a_user_can_train_on_after_the_end(results: dict[str, Any], scene: str, steps: list[int]):
     assert results[scene]["starts"][1]["steps"] == steps
+
+
+def test_a_resume_from_an_epochs_last_step_has_what_the_hook_of_its_end_has_done(results: dict[str, Any]):
+    scene = results["a hook ends each epoch"]
+
+    assert scene["starts"][1]["steps"] == [5, 6, 7, 8]
+    assert scene["starts"][1]["weights"] == scene["calm"]["weights"] == scene["alone"]["weights"]
 
 
 def test_adam_trains_on_if_the_script_changes_the_type_of_its_weights(results: dict[str, Any]):
@@ -245,7 +301,7 @@ def test_only_a_save_that_is_not_urgent_waits_for_the_evaluation_of_its_epoch(re
     assert scene["starts"][0]["events"] == ["save 2", "save 4", "epoch end", "evaluation 4"]
 
 
-@pytest.mark.parametrize("scene", MIXED)
+@each_scene(MIXED)
 def test_beside_a_rank_without_the_callback_all_ranks_do_as_the_trainer_alone(results: dict[str, Any], scene: str):
     first, second = results[scene]["starts"]
 
