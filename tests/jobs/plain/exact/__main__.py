@@ -23,9 +23,11 @@ from dataclasses import asdict
 from pathlib import Path
 
 from tests.jobs.launcher import TRAINERS
+from tests.jobs.trainers.exact.devices import choose_device
 
 # Before the import of torch, which reads these.
-os.environ.update(OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="", GLOO_SOCKET_IFNAME="lo")
+os.environ.update(OMP_NUM_THREADS="1")
+choose_device()
 sys.path.append(str(TRAINERS))  # for tqdm and torchdata
 warnings.simplefilter("ignore")
 

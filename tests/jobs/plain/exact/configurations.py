@@ -53,6 +53,8 @@ class Configuration:
 
     # The model
     dtype: str = one_of(*["float32"] * 4, "bfloat16")
+    autocast: str | None = one_of(None)
+    """The type for mixed precision: "float16" or "bfloat16". No seed draws it: ``make test-gpu`` sets it."""
     dropout: float = one_of(0.0, 0.2, 0.2)
     batch_norm: bool = one_of(False, True)
     tied: bool = one_of(False, False, True)

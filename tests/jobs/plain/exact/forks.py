@@ -1,4 +1,4 @@
-"""Starts a job in a fork for each rank, on gloo. The forks share this process's imports."""
+"""Starts a job in a fork for each rank. The forks share this process's imports."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from tests.jobs.plain.exact.configurations import Configuration
 from tests.jobs.plain.exact.probe import Probe, read_journal
 from tests.jobs.plain.exact.records import Disturbance, Start
 from tests.jobs.plain.exact.script import Script
+from tests.jobs.trainers.exact.devices import BACKEND, enter_device
 
 MOST_SECONDS = 120
 """For one start. It only shows that the ranks do not hang."""
@@ -64,8 +65,9 @@ def _run_rank(
     signal.alarm(MOST_SECONDS)  # faulthandler's own timer would hang the processes that a loader forks
     faulthandler.register(signal.SIGALRM, chain=True)
 
+    enter_device(rank)
     store = dist.FileStore(str(home / "store"), configuration.ranks)
-    dist.init_process_group("gloo", store=store, rank=rank, world_size=configuration.ranks)
+    dist.init_process_group(BACKEND, store=store, rank=rank, world_size=configuration.ranks)
     probe = Probe(home / f"journal-{rank}", folder, disturbance)
     probe.note("ending", Script(configuration, folder, probe).run())
     dist.barrier()

@@ -18,6 +18,7 @@ from torch.optim import SGD, AdamW, NAdam, Optimizer, lr_scheduler, swa_utils
 
 from tests.jobs.plain.exact.configurations import Configuration
 from tests.jobs.plain.exact.loaders import FEATURES
+from tests.jobs.trainers.exact.devices import DEVICE
 from tests.jobs.trainers.exact.tensors import digest
 
 RATE = 0.02
@@ -36,7 +37,7 @@ def make_model(configuration: Configuration) -> nn.Sequential:
     if configuration.tied:
         layers |= {"original": nn.Linear(5, 5, bias=False), "twin": nn.Linear(5, 5, bias=False)}
 
-    model = nn.Sequential(layers).to(getattr(torch, configuration.dtype))
+    model = nn.Sequential(layers).to(DEVICE, getattr(torch, configuration.dtype))
     if configuration.tied:
         model.twin.weight = model.original.weight
     model.first.requires_grad_(not configuration.unfreeze)
@@ -51,7 +52,7 @@ def distribute(model: nn.Sequential, configuration: Configuration) -> nn.Module:
         return DistributedDataParallel(model)
 
     shape = (2, 2) if configuration.parallel in ("hsdp", "fsdp2 and tensor") else (configuration.ranks,)
-    mesh = init_device_mesh("cpu", shape, mesh_dim_names=("outer", "inner")[-len(shape) :])
+    mesh = init_device_mesh(DEVICE, shape, mesh_dim_names=("outer", "inner")[-len(shape) :])
     if "tensor" in configuration.parallel:
         parallelize_module(model, mesh["inner"], {"up": ColwiseParallel(), "down": RowwiseParallel()})
     if configuration.parallel != "tensor":
@@ -72,7 +73,7 @@ class SharedWork(Optimizer):
             for number, parameter in enumerate(group["params"]):
                 owner = number % dist.get_world_size()
                 if owner == dist.get_rank() and parameter.grad is not None:
-                    speed = self.state[parameter].setdefault("speed", torch.zeros(parameter.shape))
+                    speed = self.state[parameter].setdefault("speed", torch.zeros(parameter.shape, device=DEVICE))
                     parameter -= group["lr"] * speed.mul_(0.9).add_(parameter.grad)
                 dist.broadcast(parameter, owner)
 
@@ -118,7 +119,7 @@ class Learner:
         late = set(self.model.first.parameters()) if configuration.add_group else set()
         self.optimizers = make_optimizers([each for each in self.model.parameters() if each not in late], configuration)
         self.scheduler = make_scheduler(self.optimizers[0], configuration)
-        self.scaler = torch.amp.GradScaler("cpu", growth_interval=3, enabled=configuration.scaler)
+        self.scaler = torch.amp.GradScaler(DEVICE, growth_interval=3, enabled=configuration.scaler)
 
     def named_parts(self) -> dict[str, object]:
         """Return what the script names in the dict of ``Checkpoints``."""
@@ -131,8 +132,10 @@ class Learner:
         self.optimizers[0].add_param_group({"params": list(self.model.first.parameters()), "lr": RATE / 2})
 
     def compute_loss(self, batch: torch.Tensor) -> torch.Tensor:
-        batch = batch.to(getattr(torch, self.configuration.dtype))
-        return (self.network(batch) - batch.sum(1, keepdim=True)).square().mean()
+        batch = batch.to(DEVICE, getattr(torch, self.configuration.dtype))
+        with self._autocasting():
+            outputs = self.network(batch)
+        return (outputs - batch.sum(1, keepdim=True)).square().mean()
 
     def backward(self, batch: torch.Tensor, weight: float, *, index: int, overflows: bool) -> torch.Tensor:
         """Add the gradients of a batch, and return its loss."""
@@ -185,6 +188,11 @@ class Learner:
             "scheduler": repr(self.scheduler and self.scheduler.last_epoch),
             "scaler": repr(self.scaler.state_dict()),
         }
+
+    def _autocasting(self) -> AbstractContextManager[object]:
+        if self.configuration.autocast is None:
+            return nullcontext()
+        return torch.autocast(DEVICE, getattr(torch, self.configuration.autocast))
 
     def _synchronizing(self, synchronizes: bool) -> AbstractContextManager[object]:
         if isinstance(self.model, FSDPModule):

@@ -21,9 +21,11 @@ from pathlib import Path
 from types import ModuleType
 
 from tests.jobs.launcher import TRAINERS
+from tests.jobs.trainers.exact.devices import IS_ON_GPU, choose_device
 
 # Before the import of torch and the trainers, which read these.
-os.environ.update(OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="", HF_HUB_OFFLINE="1", GLOO_SOCKET_IFNAME="lo")
+os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
+choose_device()
 sys.path.insert(0, str(TRAINERS))
 warnings.simplefilter("ignore")
 
@@ -109,8 +111,9 @@ def warm_up(trainer: ModuleType, configurations: list[Configuration]) -> None:
     """Train in this process, so that the forks need no further import."""
     os.fsync = lambda _: None  # no power is lost here
     silence_trainers()
-    with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
-        trainer.warm_up(configurations)
+    if not IS_ON_GPU:  # a fork cannot use CUDA if its parent has
+        with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
+            trainer.warm_up(configurations)
     speed_up()
 
 

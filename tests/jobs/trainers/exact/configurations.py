@@ -27,6 +27,8 @@ class Configuration:
     drop_last: bool = one_of(False, True)
     workers: int = one_of(*[0] * 7, 1)
     persistent: bool = one_of(False, True)
+    autocast: str | None = one_of(None)
+    """The type for mixed precision: "float16" or "bfloat16". No seed draws it: ``make test-gpu`` sets it."""
     dropout: float = one_of(0.0, 0.3)
     noise: bool = one_of(*[False] * 4, True)
     """The dataset draws random numbers, as an augmentation does."""

@@ -15,6 +15,7 @@ from pathlib import Path
 from types import ModuleType
 
 from tests.jobs.trainers.exact.configurations import Configuration
+from tests.jobs.trainers.exact.devices import enter_device
 from tests.jobs.trainers.exact.results import Trial
 from tests.jobs.trainers.exact.starts import Rank
 
@@ -65,6 +66,7 @@ def _run_rank(rank: Rank, play: Play, folder: Path, verbose: bool) -> None:
 
     if rank.configuration.is_distributed:
         _enter_rank(rank.number, rank.configuration.ranks)
+    enter_device(rank.number)
     rank.trainer.enter_rank(rank.number)
     trials = play(rank)
     Path(f"result-{rank.number}").write_bytes(pickle.dumps(trials))

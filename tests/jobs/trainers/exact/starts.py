@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from rdzv_core import worker
 from tests.jobs.trainers.exact.configurations import Configuration
+from tests.jobs.trainers.exact.devices import BACKEND
 from tests.jobs.trainers.exact.results import Ending, Resume, Trial
 from tests.jobs.trainers.exact.snapshots import Snapshot, Snapshots, restore
 
@@ -129,7 +130,7 @@ class Rank:
         # As after a real restart, the process group and its store are new.
         if self.configuration.is_distributed:
             store = dist.FileStore(f"store-{next(self._start_numbers)}")
-            dist.init_process_group("gloo", store=store, rank=self.number, world_size=self.configuration.ranks)
+            dist.init_process_group(BACKEND, store=store, rank=self.number, world_size=self.configuration.ranks)
 
         start = Start(self.number, notice_step, has_callbacks and self.configuration.saves_at_notice)
         try:

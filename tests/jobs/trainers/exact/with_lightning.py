@@ -18,7 +18,7 @@ from lightning.pytorch.callbacks import (
     StochasticWeightAveraging,
     model_checkpoint,
 )
-from lightning.pytorch.plugins import AsyncCheckpointIO
+from lightning.pytorch.plugins import AsyncCheckpointIO, MixedPrecision
 from lightning.pytorch.utilities import rank_zero_only
 from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
 from torch.utils.data import DataLoader, DistributedSampler
@@ -28,6 +28,7 @@ lazy from transformers.optimization import Adafactor
 from rdzv_core.worker.lightning import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
 from tests.jobs.trainers.exact import lightning_data as data
 from tests.jobs.trainers.exact.configurations import BATCH_SIZE, EPOCHS, Configuration, one_of
+from tests.jobs.trainers.exact.devices import DEVICE
 from tests.jobs.trainers.exact.lightning_background import SlowThread
 from tests.jobs.trainers.exact.results import Ending
 from tests.jobs.trainers.exact.snapshots import FOLDER
@@ -123,6 +124,8 @@ class Job(Configuration):
         job = self
         if job.optimizer == "adafactor":
             job = replace(job, bfloat16=True)
+        if job.autocast:  # it needs weights in float32
+            job = replace(job, bfloat16=False)
         if job.average == "ema" and not HAS_EMA:
             job = replace(job, average="swa")
         if job.average == "ema" and job.bfloat16:
@@ -230,6 +233,13 @@ def make_optimizer(job: Job, module: torch.nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(weights, lr=0.03, momentum=0.9)
 
 
+def make_mixed_precision(autocast: str) -> MixedPrecision:
+    """On a CPU, the trainer's own ``precision="16-mixed"`` would use bfloat16, and no scaler."""
+    if autocast == "bfloat16":
+        return MixedPrecision("bf16-mixed", DEVICE)
+    return MixedPrecision("16-mixed", DEVICE, torch.amp.GradScaler(DEVICE, growth_interval=3))
+
+
 def make_callbacks(job: Job) -> list[lightning.Callback]:
     callbacks = []
     if job.unfreeze_at:
@@ -316,13 +326,17 @@ def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -
     if saves_in_background:
         reach = with_slow_saves(reach)
 
+    plugins = [AsyncCheckpointIO()] if saves_in_background else []
+    if job.autocast:
+        plugins.append(make_mixed_precision(job.autocast))
+
     trainer = Trainer(
-        accelerator="cpu",
+        accelerator=DEVICE,
         devices=1,
         num_nodes=job.ranks,
         strategy="ddp" if job.ddp else "auto",
         precision="bf16-true" if job.bfloat16 else None,
-        plugins=AsyncCheckpointIO() if saves_in_background else None,
+        plugins=plugins,
         callbacks=callbacks,
         max_epochs=-1 if job.max_steps else EPOCHS,
         max_steps=job.max_steps or -1,

@@ -21,6 +21,7 @@ from rdzv_training.trainers.resuming import is_before
 from tests.jobs.trainers.exact.adapters import BESIDE, add_adapter
 from tests.jobs.trainers.exact.architectures import INSTALLED, PLAIN, Samples, build_model
 from tests.jobs.trainers.exact.configurations import BATCH_SIZE, EPOCHS, Configuration, one_of
+from tests.jobs.trainers.exact.devices import BACKEND, IS_ON_GPU
 from tests.jobs.trainers.exact.results import Ending
 from tests.jobs.trainers.exact.snapshots import FOLDER
 from tests.jobs.trainers.exact.tensors import digest, digest_training
@@ -63,6 +64,8 @@ class Job(Configuration):
         if job.architecture == PLAIN:
             job = replace(job, pretrained=False)
         if job.architecture not in ("bert", "gpt-2", "tied llama"):  # the others get images or numbers in float32
+            job = replace(job, bfloat16=False)
+        if job.autocast:  # it needs weights in float32
             job = replace(job, bfloat16=False)
         if not hasattr(torch.optim, "preserve_state_dtype_on_load"):  # see "Limits of exact resumes"
             job = replace(job, bfloat16=False)
@@ -219,9 +222,11 @@ def make_arguments(job: Job) -> transformers.TrainingArguments:
         restore_callback_states_from_checkpoint=job.restore,
         label_names=["labels"],
         remove_unused_columns=False,
-        ddp_backend="gloo" if job.is_distributed else None,
+        ddp_backend=BACKEND if job.is_distributed else None,
         ddp_find_unused_parameters=job.finds_unused,
-        use_cpu=True,
+        use_cpu=not IS_ON_GPU,
+        fp16=job.autocast == "float16",
+        bf16=job.autocast == "bfloat16",
         report_to=[],
         disable_tqdm=True,
     )
@@ -244,6 +249,9 @@ def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -
         callbacks=callbacks,
     )
     trainer.sampler = job.sampler
+    if job.autocast == "float16" and not IS_ON_GPU:  # Accelerate would silently train in float32
+        trainer.accelerator.native_amp = True
+        trainer.accelerator.scaler = torch.amp.GradScaler("cpu")
     trainer.train(resume_from_checkpoint=latest_checkpoint(FOLDER))
 
     state = trainer.state
