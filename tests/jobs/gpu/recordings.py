@@ -12,8 +12,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from tests.jobs.gpu.cases import BAD, GOOD, Scene
 from tests.jobs.gpu.report import anonymous
+from tests.jobs.gpu.scenes import BAD, GOOD, Scene
 
 FOLDER = Path(__file__).with_name("recorded")
 

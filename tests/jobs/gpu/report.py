@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.jobs.gpu.cases import Case, Scene
+from tests.jobs.gpu.scenes import Case, Scene
 
 MOST_LINES, LONGEST_LINE = 6, 400
 """Of the error lines of one case."""
@@ -38,11 +38,13 @@ def play(case: Case, scene: Scene) -> Result:
             seen = case.play(scene)
         except Exception as error:
             seen = f"not completed: {type(error).__name__}: {str(error).partition(chr(10))[0]}"
+    if scene.is_stand_in and case.stand_in:
+        seen += f" (stand-in: {case.stand_in})"
     return Result(case=case, seen=seen, seconds=scene.seconds, errors=scene.error_lines(), backend=scene.backend)
 
 
-def table(versions: str, results: Sequence[Result]) -> str:
-    """Return the report in Markdown."""
+def table(versions: str, results: Sequence[Result], left_out: Sequence[Case] = ()) -> str:
+    """Return the report in Markdown. ``left_out`` are the chosen cases that cannot run here."""
     if backends := sorted({result.backend for result in results} - {""}):
         versions += f" torch's NCCL backend: {', '.join(backends)}."
     lines = [versions, "", "| case | result | expected | seen | seconds |", "|---|---|---|---|---|"]
@@ -51,6 +53,9 @@ def table(versions: str, results: Sequence[Result]) -> str:
         seen = anonymous(result.seen).replace("|", "\\|")
         cells = result.case.name, "right" if result.is_right else "WRONG", result.case.expected, seen, seconds
         lines.append(f"| {' | '.join(cells)} |")
+    for case in left_out:
+        lines.append(f"| {case.name} | not run | {case.expected} | it needs {' or '.join(case.runs_on)} | |")
+
     errors = [
         f"{result.case.name}: {anonymous(line)[:LONGEST_LINE]}"
         for result in results

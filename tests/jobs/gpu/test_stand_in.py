@@ -13,8 +13,9 @@ import pytest
 from tests.dist.copies import copy_tree
 from tests.dist.outside import run
 from tests.jobs.fork_server import ForkServer
-from tests.jobs.gpu.cases import CASES, STAND_IN, Case, Scene
+from tests.jobs.gpu.cases import CASES
 from tests.jobs.gpu.report import Result, anonymous, play, table
+from tests.jobs.gpu.scenes import ONE_GPU, STAND_IN, TWO_GPUS, Case, Scene
 from tests.jobs.snippets import NO_PAUSES
 from tests.tiers import before_release
 
@@ -43,7 +44,8 @@ def command(*arguments: str, **environment: str) -> subprocess.CompletedProcess[
 @pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.needs_torch
-@pytest.mark.timeout(600)
+@pytest.mark.needs_trainers
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
     "case", [case if case.name in IN_CI else before_release(case) for case in PLAYABLE], ids=lambda case: case.name
 )
@@ -69,10 +71,11 @@ def test_each_detail_belongs_to_a_case():
 @pytest.mark.needs_torch
 @pytest.mark.timeout(600)
 def test_the_command_plays_the_first_case_and_says_that_it_used_no_gpu():
-    done = command("--stand-in", "--only", CASES[0].name)
+    done = command("--stand-in", "--only", CASES[0].name, "send-recv")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "No GPU was used" in done.stdout
     assert f"| {CASES[0].name} | right |" in done.stdout
+    assert "| send-recv | not run |" in done.stdout
 
 
 @pytest.mark.before_release
@@ -81,7 +84,7 @@ def test_the_command_plays_the_first_case_and_says_that_it_used_no_gpu():
 def test_without_gpus_the_command_says_so_and_fails():
     done = command(CUDA_VISIBLE_DEVICES="")
     assert (done.returncode, done.stdout) == (2, "")
-    assert "Nothing was tested. This needs two GPUs" in done.stderr
+    assert "Nothing was tested. This needs a GPU" in done.stderr
 
 
 @pytest.mark.exhaustive
@@ -99,6 +102,19 @@ def test_a_case_that_cannot_be_played_is_wrong(tmp_path):
     case = Case(name="any", expected="it trains", play=lambda _: {}["step"])
     report = table("", [play(case, Scene(tmp_path, ForkServer(), on=STAND_IN))])
     assert "| any | WRONG | it trains | not completed: KeyError: 'step' |  |" in report
+
+
+@pytest.mark.before_release
+def test_the_report_says_what_the_stand_in_replaces_and_what_has_not_run(tmp_path):
+    mocked = Case(name="mocked", expected="it trains", play=lambda _: "it trains", stand_in="a mock")
+    large = Case(name="large", expected="it trains", play=lambda _: "it trains", runs_on=(TWO_GPUS,))
+
+    def report_on(ground: str) -> str:
+        return table("", [play(mocked, Scene(tmp_path, ForkServer(), on=ground))], [large])
+
+    assert "| mocked | right | it trains | it trains (stand-in: a mock) |" in report_on(STAND_IN)
+    assert "| mocked | right | it trains | it trains |" in report_on(ONE_GPU)
+    assert "| large | not run | it trains | it needs two GPUs |" in report_on(ONE_GPU)
 
 
 def test_the_report_names_no_host(monkeypatch):

@@ -18,19 +18,29 @@ import torch.distributed as dist
 from counter_notes import keep_notes
 
 IS_FAKE = "RDZV_TEST_FAKE_GPU" in os.environ
+IS_SHARED = "RDZV_TEST_SHARED_GPU" in os.environ
 ECC_ERROR, DEVICE_ASSERT, REMOTE_ERROR = 214, 710, 6
 """Codes of CUDA and NCCL."""
+
+
+def take_card(index: int) -> torch.device:
+    """Make the card with this index the current one, or else the only card, which all workers then share."""
+    if IS_SHARED:
+        os.environ["NCCL_HOSTID"] = f"host-{index}"  # NCCL rejects two ranks of one host on the same GPU
+    device = torch.device("cuda", 0 if IS_SHARED else index)
+    torch.cuda.set_device(device)
+    return device
 
 
 class Gpu:
     """The card with this ``index``, in a process group of all workers. ``folder`` outlasts the rounds."""
 
     def __init__(self, index: int, folder: Path, *, connects: bool = True) -> None:
-        self.device = torch.device("cuda", index)
+        self.device = take_card(index)
+        self._index = index
         self._size_file = folder / f"bytes-of-card-{index}"
         self._group = None
-        os.environ["LOCAL_RANK"] = str(index)  # without a device_id, nccl2 takes this card
-        torch.cuda.set_device(self.device)
+        os.environ["LOCAL_RANK"] = str(self.device.index)  # without a device_id, nccl2 takes this card
         dist.init_process_group("nccl", device_id=self.device if connects else None)
         (folder / "backend").write_text(dist.group.WORLD._get_backend(self.device).name())
         if os.getenv("RDZV_TEST_RECORD") and os.environ["RDZV_ROUND"] == "1":
@@ -73,6 +83,8 @@ class Gpu:
 
     def take_most_memory(self) -> None:
         """Take so much that a second process cannot do the same."""
+        if IS_SHARED and self._index == 0:  # the worker that will crash needs that memory
+            return
         if not self._size_file.exists():
             free, _ = torch.cuda.mem_get_info(self.device)
             self._size_file.write_text(str(free * 6 // 10))
