@@ -235,10 +235,11 @@ def test_with_lightning_a_woken_rank_0_publishes_nothing_and_no_draft_remains(tm
     ("old_module", "names"),
     [
         ("lightning", ["AtomicCheckpoints", "_AtomicIO"]),
+        ("lightning.arranging", ["Move"]),
         ("huggingface", ["AtomicCheckpoints"]),
     ],
 )
-def test_the_names_in_pickles_of_0_1_24_are_found(old_module, names):
+def test_the_names_in_pickles_of_earlier_releases_are_found(old_module, names):
     module = f"rdzv_launcher.worker.trainer_checkpoints.{old_module}"
     pickles = [f"c{module}\n{name}\n.".encode() for name in names]
     program = f"import pickle; print(*(pickle.loads(data).__name__ for data in {pickles}))"

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from rdzv_training.lightning.resume.private import WRAPPED_IN_CALLBACKS
+from rdzv_training.lightning.resume.private import START_PASS, WRAPPED_IN_CALLBACKS
 from rdzv_training.state.safe_loading import Used
 from rdzv_training.trainers.training import Training
 
@@ -23,6 +23,7 @@ _LOADING = "rdzv_launcher.worker.loading.Loading"
 
 _FORMER_MODULES = {
     "rdzv_training.lightning.callback": ["rdzv_launcher.worker.lightning", "rdzv_core.worker.lightning"],
+    "rdzv_training.lightning.files.arranging": ["rdzv_launcher.worker.trainer_checkpoints.lightning.arranging"],
     "rdzv_training.lightning.files.callback": [
         "rdzv_launcher.worker.trainer_checkpoints.lightning",
         "rdzv_launcher.worker.trainer_checkpoints.lightning.callback",
@@ -55,7 +56,7 @@ def _list_replaced_methods(classes: Iterable[Any]) -> list[Any]:
     """Return the methods of these classes that a training sets on their objects. A pickle fetches them by name."""
     methods = []
     for kind in classes:
-        methods += [getattr(kind, name) for name in WRAPPED_IN_CALLBACKS if hasattr(kind, name)]
+        methods += [getattr(kind, name) for name in (*WRAPPED_IN_CALLBACKS, START_PASS) if hasattr(kind, name)]
 
         # Each callback refers to the LightningModule, on which DDP's strategy sets forward().
         if hasattr(kind, "training_step") and hasattr(kind, "forward"):

@@ -1,0 +1,3 @@
+"""Stored pickles of 0.1.27 name this module."""
+
+from rdzv_training.lightning.files.arranging import Move as Move
