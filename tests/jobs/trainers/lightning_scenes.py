@@ -57,6 +57,11 @@ class NoisyStream(data.IterableDataset):
         self.resumed = state["done"]
 
 
+class PlainStream(data.IterableDataset):
+    def __iter__(self):
+        return iter(ROWS)
+
+
 class LazyLoader:
     """It reads its state only when its first batch is fetched."""
 
@@ -99,6 +104,16 @@ class OwnSampler(data.RandomSampler):
     """We cannot know that a subclass begins anew."""
 
 
+class EagerSampler(data.Sampler):
+    """It draws its order whenever it is asked for an iterator."""
+
+    def __len__(self):
+        return len(ROWS)
+
+    def __iter__(self):
+        return iter(torch.randperm(len(ROWS)).tolist())
+
+
 class FromTheStep:
     """It resumes by itself, and always offers a whole epoch."""
 
@@ -135,6 +150,11 @@ def shuffled(rows=ROWS, **options):
     return data.DataLoader(rows, 2, shuffle=True, **options)
 
 
+def stateful(rows, **options):
+    return StatefulDataLoader(rows, 2, **options)
+
+
+PROCESS = {"num_workers": 1, "multiprocessing_context": "fork"}
 LOADERS = {
     "shuffled": shuffled,
     "weighted": lambda: data.DataLoader(ROWS, 2, sampler=data.WeightedRandomSampler(range(1, 13), 12)),
@@ -142,7 +162,15 @@ LOADERS = {
     "ready batches": lambda: data.DataLoader(ROWS.split(2), None, shuffle=True),
     "two": lambda: CombinedLoader([shuffled(), data.DataLoader(ROWS[:8], 2)], "max_size_cycle"),
     "with a process": lambda: shuffled(num_workers=1),
-    "stateful stream": lambda: StatefulDataLoader(NoisyStream(), 2),
+    "stateful stream": lambda: stateful(NoisyStream()),
+    "stream without a state": lambda: stateful(PlainStream()),
+    "stream without a state, in a process": lambda: stateful(PlainStream(), **PROCESS),
+    "eager sampler": lambda: stateful(ROWS, sampler=EagerSampler()),
+    "eager sampler, and a process": lambda: stateful(ROWS, sampler=EagerSampler(), **PROCESS),
+    "eager sampler, and a kept process": lambda: stateful(
+        ROWS, sampler=EagerSampler(), persistent_workers=True, **PROCESS
+    ),
+    "stateful and weighted": lambda: stateful(ROWS, sampler=data.WeightedRandomSampler(range(1, 13), 12)),
     "lazy": LazyLoader,
     "counting": CountingLoader,
     "own sampler": lambda: data.DataLoader(ROWS, 2, sampler=OwnSampler(ROWS)),
@@ -178,6 +206,8 @@ class Module(lightning.LightningModule):
             return data.DataLoader(ROWS, batch_sampler=FromTheStep(self.trainer))
         if self.scene.get("divides_samples"):
             return data.DataLoader(ROWS, 2, sampler=data.DistributedSampler(ROWS, self.trainer.world_size, 0))
+        if "loader" in self.hparams:
+            return self.hparams["loader"]
         return LOADERS[self.scene.get("loader", "shuffled")]()
 
     def val_dataloader(self):
@@ -238,6 +268,8 @@ def train(folder, scene, kill=None, *, has_callback=True):
         callbacks.insert(0, callbacks.pop())
     if scene.get("pickles_callbacks"):
         module.hparams["callbacks"] = callbacks
+    if scene.get("pickles_loader"):
+        module.hparams["loader"] = LOADERS["own sampler"]()
 
     options = {"accelerator": "cpu", "max_epochs": 3, "enable_progress_bar": False, "enable_model_summary": False}
     logger = CSVLogger(folder, version=0)

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch.optim.optimizer import _global_optimizer_post_hooks
 from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data._utils import signal_handling
 
 from rdzv_core import worker
 from rdzv_core.worker.checkpoints import Checkpoints
@@ -172,6 +173,12 @@ def make_stateful_loader(dataset, **options):
     return StatefulDataLoader(dataset, batch_size=3, **options)
 
 
+def make_torchdatas_sampler():
+    from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
+
+    return StatefulDistributedSampler(SAMPLES, 1, 0)
+
+
 WITH_TORCHDATA = [
     pytest.mark.slow,
     pytest.mark.needs_trainers,
@@ -187,6 +194,11 @@ WITH_TORCHDATA = [
         pytest.param(lambda: DataLoader(Stream(), batch_size=3), id="stream"),
         pytest.param(lambda: make_stateful_loader(SAMPLES, shuffle=True), id="torchdata", marks=WITH_TORCHDATA),
         pytest.param(lambda: make_stateful_loader(StatefulStream()), id="torchdata's stream", marks=WITH_TORCHDATA),
+        pytest.param(
+            lambda: make_stateful_loader(SAMPLES, sampler=make_torchdatas_sampler()),
+            id="torchdata's sampler",
+            marks=WITH_TORCHDATA,
+        ),
     ],
 )
 @pytest.mark.parametrize("after", [4, 6], ids=["between passes", "within a pass"])
@@ -206,9 +218,21 @@ def test_each_kind_of_loader_resumes_without_a_warning(tmp_path, libraries, capl
 @pytest.mark.slow
 @pytest.mark.needs_trainers
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
-def test_a_second_resume_of_torchdatas_stream_without_a_state_skips_no_further_batch(tmp_path, libraries):
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+@pytest.mark.parametrize(
+    "options", [{}, {"num_workers": 1, "multiprocessing_context": "fork"}], ids=["alone", "process"]
+)
+def test_a_second_resume_of_torchdatas_stream_without_a_state_skips_no_further_batch(
+    tmp_path, libraries, monkeypatch, options
+):
+    monkeypatch.setattr(signal_handling, "_set_SIGCHLD_handler", Mock())  # it would stay in this process
+
+    class Ordered(IterableDataset):
+        def __iter__(self):
+            return iter(SAMPLES)
+
     def script(start):
-        (model, optimizer), loader = make_learner(), make_stateful_loader(Stream())
+        (model, optimizer), loader = make_learner(), make_stateful_loader(Ordered() if options else Stream(), **options)
         for _, batch in start.name(model=model, optimizer=optimizer).enumerate(loader):
             start.train(model, optimizer, batch)
         return model.state_dict()
@@ -217,12 +241,13 @@ def test_a_second_resume_of_torchdatas_stream_without_a_state_skips_no_further_b
     expect_exact_resume(script, tmp_path, every=None, notice_in=2, after=2)
 
 
-def test_a_resume_with_other_data_warns(tmp_path, caplog):
+@pytest.mark.parametrize("other_samples", [SAMPLES + 1, SAMPLES[:0]], ids=["other", "none"])
+def test_a_resume_with_other_data_warns(tmp_path, caplog, other_samples):
     def script(start, samples):
         collect(start, start.name(values={}).enumerate(DataLoader(samples, 3)))
 
     run(partial(script, samples=SAMPLES), tmp_path, notice_in=1)
-    run(partial(script, samples=SAMPLES + 1), tmp_path)
+    run(partial(script, samples=other_samples), tmp_path)
     assert caplog.text.count("The first batch after the resume is not the one that was due") == 1
 
 

@@ -342,6 +342,65 @@ def test_batches_of_one_pass_in_consecutive_steps_are_refused(tmp_path, make_sou
     assert _BaseDataLoaderIter.__next__ is take_batch
 
 
+@pytest.mark.parametrize("has_pass", [True, False], ids=["a second loader", "epochs without enumerate()"])
+def test_a_lasting_pass_is_refused_within_epochs_too(tmp_path, has_pass):
+    batches = []
+
+    def script(start):
+        checkpoints, second = start.name(model=make_model()), iter(make_loader())
+        for _ in checkpoints.epochs(3):
+            batches.extend(next(second) for _ in (checkpoints.enumerate(make_loader()) if has_pass else [0]))
+
+    with pytest.raises(TrainingRefused, match=r"pass zip\(first, second\)"):
+        run(script, tmp_path, every=None)
+    assert len(batches) == 1
+
+
+def test_two_zipped_loaders_and_evaluations_are_not_refused(tmp_path):
+    def script(start):
+        (model, optimizer), first, second = make_learner(), make_loader(), make_loader()
+        checkpoints = start.name(model=model, optimizer=optimizer)
+        for _ in checkpoints.epochs(3):
+            for _, (one, other) in checkpoints.enumerate(zip(first, second, strict=True)):
+                start.train(model, optimizer, one + other)
+                next(iter(second))
+            list(second)
+        return model.state_dict()
+
+    expect_exact_resume(script, tmp_path, every=None, notice_in=6, after=6)
+
+
+def test_a_stream_in_the_dict_is_refused_before_its_first_batch_if_its_loader_has_no_state(tmp_path):
+    class Stream(torch.utils.data.IterableDataset):
+        state_dict = load_state_dict = dict
+
+        def __iter__(self):
+            pytest.fail("it was read")
+
+    def script(start):
+        stream = Stream()
+        list(start.name(model=make_model(), data=stream).enumerate(torch.utils.data.DataLoader(stream)))
+
+    with pytest.raises(TrainingRefused, match="would skip batches of the stream 'data'"):
+        run(script, tmp_path, every=None)
+
+
+def test_an_average_of_tied_weights_may_replace_its_tensors(tmp_path):
+    def script(start):
+        model, optimizer = make_learner()
+        model.tied = next(model.parameters())
+        average = copy.deepcopy(model.state_dict())
+        for _, batch in start.name(model=model, optimizer=optimizer, average=average).enumerate(make_loader()):
+            start.train(model, optimizer, batch)
+            average |= {
+                name: 0.9 * average[name] + 0.1 * weight
+                for name, weight in model.named_parameters(remove_duplicate=False)
+            }
+        return {name: tensor.detach() for name, tensor in average.items()}
+
+    expect_exact_resume(script, tmp_path, every=None, notice_in=2, after=2)
+
+
 def test_a_new_pass_in_each_step_is_not_refused(tmp_path):
     def script(start):
         loader = make_loader()

@@ -27,7 +27,7 @@ from rdzv_training.plain.loadable import AcceptedClasses
 from rdzv_training.plain.moments import Moments
 from rdzv_training.plain.passes import Pass
 from rdzv_training.plain.records import Moment, Position, Unit, Way
-from rdzv_training.plain.refusals import LastingPasses, OmittedOptimizers
+from rdzv_training.plain.refusals import LastingPasses, OmittedOptimizers, refuse_named_stream
 from rdzv_training.plain.resuming import Resume
 from rdzv_training.plain.state import State
 from rdzv_training.plain.trees import list_leaves
@@ -59,7 +59,7 @@ class Loop:
         self._writer = Writer(self._ranks, state, accepted)
         self._work = Work(has_optimizer=bool(state.optimizers))
         self._omitted_optimizers = OmittedOptimizers()
-        self._lasting_passes = LastingPasses()
+        self._lasting_passes = LastingPasses(lambda: self._is_in_step)
 
         self._number = numbers.start
         """The epoch or the step that runs, or that comes next."""
@@ -99,8 +99,8 @@ class Loop:
             # A script may compile the step of its optimizer, and our hook must not become a part of that.
             stack.enter_context(register_optimizer_step_post_hook(torch.compiler.disable(self._note_update)))
             stack.callback(self._leave)
+            stack.enter_context(self._lasting_passes.watching())
             if self._unit == "steps":
-                stack.enter_context(self._lasting_passes.watching())
                 yield from self._run_steps()
             else:
                 yield from self._run_epochs()
@@ -114,7 +114,6 @@ class Loop:
             self._number = number
             if self._saver.is_save_due:
                 self._save_between_numbers()
-            self._lasting_passes.step += 1
             self._begin_step()
             yield number
             self._end_step()
@@ -165,6 +164,7 @@ class Loop:
         self.check_new_pass()
         self._is_in_step = False
         loader, bar = passes.split_bar(loader)
+        refuse_named_stream(State(self._named), loader)
         resume, self._resume = self._resume, None
         this = resume.enter_pass(loader) if resume else self._start_pass(loader)
         self._pass = this
@@ -184,6 +184,8 @@ class Loop:
                 this.index += 1
                 if bar is not None and not bar.disable:
                     bar.update(this.index - bar.n)
+            if resume:
+                resume.warn_of_other_batch()
         finally:
             if this.is_running:
                 self._leave()
@@ -228,6 +230,7 @@ class Loop:
         if self._omitted_optimizers.has_news:
             self._omitted_optimizers.check(State(self._named), was_in_step=False)
         self._is_in_step = self._is_unsaved = True
+        self._lasting_passes.step += 1
         self._work.begin()
 
     def _end_step(self) -> bool:

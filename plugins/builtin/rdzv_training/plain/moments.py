@@ -108,7 +108,9 @@ def _list_orders(loader: Any) -> dict[str, Any]:
 
 
 def _list_samplers(loader: Any) -> dict[str, Any]:
-    return {role: sampler for role, sampler in _list_orders(loader).items() if has_state(sampler)}
+    """The state of torchdata's distributed sampler is only a position, which it would apply to the following pass."""
+    orders = _list_orders(loader)
+    return {role: each for role, each in orders.items() if has_state(each) and not hasattr(each, "next_yielded")}
 
 
 def _is_dict(part: Any) -> bool:

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, cast
+from typing import Any
 
 from torch.utils import data
 
@@ -93,18 +93,6 @@ def resume(loader: Any, skipped_count: int, *, had_processes: bool) -> Iterator[
         batches = iter(source)
     rest.draw_order()
     return batches
-
-
-def resume_from_state(loader: Any, state: Any) -> Iterator[Any]:
-    """Return the pass at which a loader had this state."""
-    loader.load_state_dict(state)
-    batches: Any = iter(loader)
-
-    # torchdata reads a stream without a state up to its position, and counts those batches again. The next resume
-    # would then skip twice as many.
-    if type(batches).__name__ == "_StatefulSingleProcessDataLoaderIter" and "_num_yielded" in state:
-        batches._num_yielded = state["_num_yielded"]
-    return cast("Iterator[Any]", batches)
 
 
 def sum_batch(loader: Any, batch: Any) -> int | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
 from typing import Any
@@ -17,6 +17,7 @@ from rdzv_launcher.for_training import TrainingRefused
 from rdzv_training.plain import parts
 from rdzv_training.plain.state import State
 from rdzv_training.plain.trees import Leaves, TreePath, describe, is_dense, is_sharded, list_leaves
+from rdzv_training.state.loaders import has_state, is_torchs_stream
 
 
 class OmittedOptimizers:
@@ -113,18 +114,37 @@ class SeparatedTensors:
     def check(self, dense: Leaves) -> None:
         """Judge the tensors of a save."""
         for path, other in self._pairs:
-            if path in dense and other in dense and dense[path].data_ptr() != dense[other].data_ptr():
+            if path not in dense or other not in dense or dense[path].data_ptr() == dense[other].data_ptr():
+                continue
+
+            are_tied_weights = path[0] == other[0] and torch.equal(dense[path], dense[other])  # as in an average
+            if not are_tied_weights:
                 raise TrainingRefused(
                     f"A resume could not load the tensor at {describe(path)}, because it shared its memory with "
-                    f"{describe(other)} when the loop began. Begin with a copy, as from copy.deepcopy()."
+                    f"{describe(other)} when the loop began. Begin with a clone() of each tensor."
                 )
 
 
-class LastingPasses:
-    """Finds a ``DataLoader`` whose pass goes on from one step of ``steps()`` to the next. A resume would restart it."""
+def refuse_named_stream(state: State, loader: Any) -> None:
+    """A resume would take such a stream to its position twice: by its state, and by reading it again."""
+    if not is_torchs_stream(loader) or has_state(loader):
+        return
 
-    def __init__(self) -> None:
+    for name, part in state.parts.items():
+        if part is loader.dataset:
+            raise TrainingRefused(
+                f"A resume would skip batches of the stream {name!r}, because its DataLoader has no state. Leave that "
+                "stream out of the dict. To resume it from its own state, use torchdata's StatefulDataLoader."
+            )
+
+
+class LastingPasses:
+    """Finds a ``DataLoader`` whose pass the script continues from one step to the next. A resume would restart it."""
+
+    def __init__(self, is_in_step: Callable[[], bool]) -> None:
+        """Between two steps, the loop takes its own batches."""
         self.step = 0
+        self._is_in_step = is_in_step
         self._last_steps: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
         """By a loader's iterator: the step that has last taken a batch from it."""
 
@@ -137,7 +157,7 @@ class LastingPasses:
 
         @wraps(take_batch)
         def take_watched_batch(batches: Any) -> Any:
-            if is_watching and threading.get_ident() == thread:
+            if is_watching and threading.get_ident() == thread and self._is_in_step():
                 self._check(batches)
             return take_batch(batches)
 
@@ -153,8 +173,8 @@ class LastingPasses:
         is_new_pass = not batches._num_yielded  # a loader that keeps its processes also keeps its iterator
         if not is_new_pass and self._last_steps.get(batches) == self.step - 1:
             raise TrainingRefused(
-                "The script takes batches of one DataLoader in consecutive steps of checkpoints.steps(). A resume "
-                "would begin at that loader's first batch. Loop over checkpoints.enumerate(loader) instead, within "
-                "checkpoints.epochs() if the job has several epochs."
+                "The script takes batches of one DataLoader in consecutive steps of its loop. A resume would begin at "
+                "that loader's first batch. Loop over checkpoints.enumerate(loader) instead, within "
+                "checkpoints.epochs() if the job has several epochs. For two loaders, pass zip(first, second)."
             )
         self._last_steps[batches] = self.step

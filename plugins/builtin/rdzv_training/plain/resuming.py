@@ -19,6 +19,7 @@ from rdzv_training.plain.passes import Pass
 from rdzv_training.plain.reading import Reader
 from rdzv_training.plain.records import Moment, Unit
 from rdzv_training.plain.state import State
+from rdzv_training.state.loaders import start_pass
 
 logger = logging.getLogger("rdzv_core.worker")
 
@@ -86,7 +87,8 @@ class Resume:
         if passes.resumes_itself(loader):
             self._require_loader_state()
             index = self.position.batch_count or 0
-            batches = passes.resume_from_state(loader, self.way.loader_state)
+            loader.load_state_dict(self.way.loader_state)
+            batches = start_pass(loader)
         else:
             index = passes.count_done_batches(self.position, loader, self._world)
             batches = passes.resume(loader, index, had_processes=had_processes)
@@ -109,10 +111,15 @@ class Resume:
         """Warn if it is not the batch that was due. That is no refusal, because a user may have changed the data."""
         expected = self.way.next_batch if self._reader.is_same_world else None
         if expected is not None and passes.sum_batch(loader, batch) not in (None, expected):
-            logger.warning(
-                "The first batch after the resume is not the one that was due. Either the data have changed, or the "
-                "loader depends on something that the dict of Checkpoints does not name."
-            )
+            self.warn_of_other_batch()
+
+    def warn_of_other_batch(self) -> None:
+        """Also if there is no batch: a save within a pass is made only if a batch follows."""
+        logger.warning(
+            "The first batch after the resume is not the one that was due. Either the data have changed, or the loader "
+            "depends on something that the dict of Checkpoints does not name, such as an earlier epoch. A stream that "
+            "shuffles as it goes needs a generator of its own."
+        )
 
     def _require_loader_state(self) -> None:
         if not self._reader.is_same_world or self.way.loader_state is None:

@@ -42,6 +42,24 @@ def draw_seed_of_pass(loader: Any) -> None:
         torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
 
 
+def start_pass(loader: Any) -> Iterator[Any]:
+    """Start a loader that may have loaded a state.
+
+    torchdata reads a stream without a state up to its position, and counts those batches again. The next resume would
+    then skip twice as many. So this sets the count back.
+    """
+    state = getattr(loader, "next_iter_state", None)
+    batches: Any = iter(loader)
+
+    match state if type(batches).__module__.startswith("torchdata.") else None:
+        case {"_iterator_finished": False, "_num_yielded": count}:
+            batches._num_yielded = count
+        case {"_iterator_finished": False, "_snapshot": {"_snapshot_step": count}, "_steps_since_snapshot": since}:
+            batches._num_yielded = count + since
+            batches._snapshot["_snapshot_step"] = count
+    return cast("Iterator[Any]", batches)
+
+
 def find_sampler(loader: Any) -> Any:
     """Return the sampler that the loader uses; None if it has none."""
     owner = loader if getattr(loader, "batch_sampler", None) is None else loader.batch_sampler

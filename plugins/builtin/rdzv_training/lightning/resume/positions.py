@@ -21,6 +21,7 @@ import torch
 from rdzv_training.lightning.resume import loader_states, loaders
 from rdzv_training.lightning.resume.own_orders import OwnOrder, has_own_order
 from rdzv_training.lightning.resume.private import Loop, Wrappers, wrap_draw
+from rdzv_training.lightning.resume.redraws import SameDraw, may_draw_again
 from rdzv_training.state.generators import read_generators, set_generators
 from rdzv_training.state.loaders import (
     RestOfEpoch,
@@ -30,6 +31,7 @@ from rdzv_training.state.loaders import (
     is_torchs_stream,
     keeps_processes,
     length,
+    start_pass,
 )
 
 Snapshot = dict[str, str]
@@ -239,10 +241,10 @@ class Positions:
                 order.draw_ahead()
 
         with ExitStack() as stack:
-            for rest in rests:
-                stack.enter_context(rest.installed())
+            for stand_in in (*rests, *self._make_same_draws(position)):
+                stack.enter_context(stand_in.installed())
             self._repeats_draws = bool(position.before_draws)
-            passes = [iter(loader) for loader in loop.loaders]
+            passes = [start_pass(loader) for loader in loop.loaders]
             self._repeats_draws = False
 
         self.restore_generators(position.after_start)
@@ -263,6 +265,16 @@ class Positions:
                 order.prepare_resume(checksum, self._count_skipped(loader))
                 prepared.append((loader, order))
         return prepared
+
+    def _make_same_draws(self, position: Position) -> list[SameDraw[Snapshot]]:
+        """Leave out the samplers that Lightning has wrapped, whose draws :meth:`_draw` repeats."""
+        same_draws = []
+        for number, loader in enumerate(self._loop.loaders):
+            if may_draw_again(loader) and str(number) not in position.before_draws:
+                starts_processes = loader.num_workers > 0 and not self._were_processes_running(loader)
+                usual_count = 2 if starts_processes else 1
+                same_draws.append(SameDraw(loader, usual_count, self._take_snapshot, self.restore_generators))
+        return same_draws
 
     def _were_processes_running(self, loader: Any) -> bool:
         """Whether an undisturbed training begins the present epoch with the loader's processes of the last one."""
