@@ -101,6 +101,8 @@ class _Saver:
         checkpoint = internals.resumed_checkpoint()
         self._resumed_names = set(_read(checkpoint, "meta")) if checkpoint and has_file(checkpoint) else set()
         """What earlier starts have trained. This start may leave some of it unchanged."""
+        self._unfrozen_names = _list_unfrozen(internals.find_saver(trainer))
+        """At the start, or at a save. An optimizer such as plain SGD keeps no sign of a layer that is frozen later."""
 
     def save(self, save_optimizer: Callable[..., Any], output_dir: str, *args: Any, **kwargs: Any) -> Any:
         """Write our file, unless the trainer has saved the whole model. Then let the trainer go on."""
@@ -114,11 +116,13 @@ class _Saver:
         model = internals.find_saver(self._trainer)
         left_to_trainer = _list_adapters_that_load(self._trainer)
         optimizer_states = getattr(self._trainer.optimizer, "state", {})
+        self._unfrozen_names |= _list_unfrozen(model)
+        names = self._unfrozen_names | self._resumed_names
 
         trained = {}
         for name, parameter in model.named_parameters():
-            was_trained = name in self._resumed_names or bool(optimizer_states.get(parameter))  # it may be frozen now
-            if (parameter.requires_grad or was_trained) and not _is_in_adapter(name, left_to_trainer):
+            was_trained = name in names or bool(optimizer_states.get(parameter))
+            if was_trained and not _is_in_adapter(name, left_to_trainer):
                 trained[name] = parameter.detach()
 
         is_sharded = any(hasattr(tensor, "device_mesh") for tensor in trained.values())  # a rank has only a part
@@ -136,6 +140,10 @@ class _Saver:
 
 def _read(checkpoint: str, device: str) -> dict[str, torch.Tensor]:
     return dict(torch.load(Path(checkpoint, FILE), map_location=device, weights_only=True))
+
+
+def _list_unfrozen(model: Any) -> set[str]:
+    return {name for name, parameter in model.named_parameters() if parameter.requires_grad}
 
 
 def _is_in_adapter(name: str, adapters: Collection[str]) -> bool:
