@@ -23,16 +23,13 @@ from importlib.metadata import version
 from multiprocessing import get_context
 from pathlib import Path
 
-from scripts.clean_start import start_clean
+from scripts.clean_start import OF_GPUS, start_clean
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.gpu.cases import CASES
 from tests.jobs.gpu.fake.build import build
 from tests.jobs.gpu.recordings import record
 from tests.jobs.gpu.report import play, table
 from tests.jobs.gpu.scenes import FAKE, ONE_GPU, REAL_GPUS, STAND_IN, TWO_GPUS, Scene
-
-OF_THE_MACHINE = ("TMPDIR", "*_VISIBLE_DEVICES", "CUDA_*", "NVIDIA_*", "NCCL_*", "GLOO_*", "FI_*", "UCX_*")
-"""The variables that its GPUs and its network may need."""
 
 SWITCH, BACKENDS = "TORCH_DIST_USE_NCCL2", {"nccl": "0", "nccl2": "1"}
 """If torch has both backends, this variable chooses what "nccl" means. The wheels of 2.16 have only nccl2."""
@@ -116,7 +113,7 @@ def play_all(arguments: argparse.Namespace, folder: Path, heading: str, backend:
 
 def main() -> int:
     arguments = parse()
-    start_clean(keep=(*OF_THE_MACHINE, SWITCH) if arguments.on in REAL_GPUS else ("TMPDIR", "CXX", "CUDA_HOME"))
+    start_clean(keep=("TMPDIR", *OF_GPUS, SWITCH) if arguments.on in REAL_GPUS else ("TMPDIR", "CXX", "CUDA_HOME"))
 
     why = obstacle(arguments.on)
     if not why and arguments.on == TWO_GPUS and has_only_one_gpu():
