@@ -95,6 +95,17 @@ def test_each_rank_resumes_its_own_stream_whatever_its_state_contains(tmp_path, 
     assert totals["ours"].resumes == RESUMES_OF_A_SEED
 
 
+@pytest.mark.needs_torch
+@pytest.mark.needs_trainers
+@pytest.mark.before_release
+@pytest.mark.timeout(600)
+def test_a_save_between_a_batch_and_its_validation_within_a_step_resumes_with_that_validation(tmp_path):
+    totals, output = run_sweep(tmp_path, "lightning", "--seeds=30098")
+
+    assert totals["ours"].is_flawless, output
+    assert totals["ours"].resumes == RESUMES_OF_A_SEED
+
+
 def start_two_nodes(make_job: MakeJob, forks: ForkServer, endpoint: str, trainer: str, fields: dict, kill: int) -> Job:
     job = make_job("2", backend="redis", endpoint=endpoint, worker="exact", fork_server=forks, patience=180)
     work = job.folder / "work"

@@ -51,6 +51,8 @@ class _Repetition:
     position: Position
     buffers: list[torch.Tensor]
     """The module's buffers in the checkpoint. They have seen these batches already."""
+    lacks_end: bool
+    """The save came before the end of the last of them, where a validation may be due."""
 
 
 class Repairs:
@@ -280,9 +282,10 @@ class Repairs:
             self._loop.loaders = real_loaders
 
     def _end_batch(self, end: Call, fetcher: Any) -> None:
-        if self._repetition is not None:  # the checkpoint has all that followed this batch
-            self._end_repeated_batch(self._repetition)
-            return
+        if (repetition := self._repetition) is not None:
+            self._end_repeated_batch(repetition)
+            if self._repetition is not None or not repetition.lacks_end:
+                return  # the checkpoint has all that followed this batch
 
         if self._trainer.global_step != self._step:
             self._buckets.end_step()
@@ -380,7 +383,10 @@ class Repairs:
         if is_continued and entry.repeated_batch_count:
             loop.rewind(entry.repeated_batch_count)
             buffers = [buffer.clone() for buffer in self._trainer.lightning_module.buffers()]
-            self._repetition = _Repetition(last_count=saved_count, position=position, buffers=buffers)
+            lacks_end = progress.place is Place.IN_BATCH_END
+            self._repetition = _Repetition(
+                last_count=saved_count, position=position, buffers=buffers, lacks_end=lacks_end
+            )
 
     def _limit_count(self, count: int, entry: Entry, position: Position | None) -> int:
         """Return how many of the saved batches count as done. With more ranks, an epoch has fewer batches."""
