@@ -39,9 +39,9 @@ SURVIVOR = "1"
 """The first node hosts torch's store, so it is never killed."""
 
 NEVER = 10**9
-TRIAL_SAVES, TRIAL_INTERVAL = 8, 6
+TRIAL_SAVES, TRIAL_INTERVAL = 7, 4
 """The short job that measures a save."""
-LAST_STEPS = 5
+LAST_STEPS = 3
 """So many steps follow the last kill."""
 DAY = 24 * 3600
 
@@ -244,7 +244,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--kills", type=int, default=3, help="in each run")
     parser.add_argument("--seconds", type=float, default=30, help="of training between two kills, on average")
-    parser.add_argument("--step-seconds", type=float, default=0.4, help="a quicker step sleeps for the rest")
+    parser.add_argument("--step-seconds", type=float, default=1.0, help="a quicker step sleeps for the rest")
     parser.add_argument("--width", type=int, default=384, help="of the model; a multiple of 64")
     parser.add_argument("--layers", type=int, default=6)
     parser.add_argument("--json", action="store_true", help="print all runs")
