@@ -1,6 +1,6 @@
 """The whole time that faults cost a training: its saves, its restarts and its repeated steps.
 
-    python -m benchmarks.recovery.whole_cost [--runs 3] [--kills 3] [--seconds 30] [--json]
+    python -m benchmarks.recovery.whole_cost [--runs 3] [--kills 2] [--seconds 60] [--json]
 
 Two nodes and a spare train a GPT for a fixed number of steps, under the command torchrun, and with real imports. A node
 is killed at seeded moments of the training, which are the same for all set-ups. A new spare starts once the job trains
@@ -159,9 +159,9 @@ def train_with_kills(
 
 
 def draw_moments(seed: int, kills: int, steps_between: float) -> list[float]:
-    """Each kill comes up to a fifth of the mean interval early or late."""
+    """Each kill comes up to a tenth of the mean interval early or late."""
     rng = random.Random(seed)
-    return [steps_between * (kill + rng.uniform(-0.2, 0.2)) for kill in range(1, kills + 1)]
+    return [steps_between * (kill + rng.uniform(-0.1, 0.1)) for kill in range(1, kills + 1)]
 
 
 def mean_step(steps: Sequence[Progress]) -> float:
@@ -195,7 +195,7 @@ def young_interval(save_seconds: float, seconds_between_faults: float) -> float:
 def measure(given: argparse.Namespace) -> dict[str, Result]:
     """Return the result of each set-up, by its title."""
     steps_between = given.seconds / given.step_seconds
-    steps = math.ceil(steps_between * (given.kills + 0.2)) + LAST_STEPS
+    steps = math.ceil(steps_between * (given.kills + 0.1)) + LAST_STEPS
     undisturbed = train_undisturbed(SET_UPS["blocking"], steps, NEVER, given)
     step_seconds = mean_step(undisturbed)
 
@@ -242,8 +242,8 @@ def main() -> None:
     parser.add_argument("--set-ups", nargs="+", choices=SET_UPS, default=list(SET_UPS))
     parser.add_argument("--runs", type=int, default=3, help="each has the next seed")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--kills", type=int, default=3, help="in each run")
-    parser.add_argument("--seconds", type=float, default=30, help="of training between two kills, on average")
+    parser.add_argument("--kills", type=int, default=2, help="in each run")
+    parser.add_argument("--seconds", type=float, default=60, help="of training between two kills, on average")
     parser.add_argument("--step-seconds", type=float, default=1.0, help="a quicker step sleeps for the rest")
     parser.add_argument("--width", type=int, default=384, help="of the model; a multiple of 64")
     parser.add_argument("--layers", type=int, default=6)
