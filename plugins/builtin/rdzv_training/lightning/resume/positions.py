@@ -241,8 +241,10 @@ class Positions:
                 order.draw_ahead()
 
         with ExitStack() as stack:
-            for stand_in in (*rests, *self._make_same_draws(position)):
-                stack.enter_context(stand_in.installed())
+            for rest in rests:
+                stack.enter_context(rest.installed())
+            for same_draw in self._make_same_draws(position):
+                stack.enter_context(same_draw.installed())
             self._repeats_draws = bool(position.before_draws)
             passes = [start_pass(loader) for loader in loop.loaders]
             self._repeats_draws = False

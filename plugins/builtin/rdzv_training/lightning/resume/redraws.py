@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 from rdzv_training.state.loaders import has_state, is_torchs_stream
 
@@ -59,7 +59,7 @@ class SameDraw[Snapshot]:
         now = self._read()
         if len(self._snapshots) < self._usual_count:
             self._snapshots.append(now)
-            return iter(self._sampler)
+            return cast("Iterator[Any]", iter(self._sampler))
 
         self._restore(self._snapshots[-1])
         indices: Iterator[Any] = iter(self._sampler)
