@@ -16,7 +16,7 @@ import pytest
 from benchmarks.overhead.busy_host import IDLE_TITLE, TORCH, Kind, describe_excesses
 from benchmarks.recovery.long_job import Run, print_tables
 from benchmarks.recovery.whole_cost import Cost, split_lost_time
-from benchmarks.support.chart import grouped_bars
+from benchmarks.support.chart import grouped_bars, stacked_bars
 from rdzv_core.kit.servers import spawn
 from tests.generated import is_accepting
 from tests.jobs.fork_server import ForkServer
@@ -183,17 +183,33 @@ def test_next_step_fails_without_a_time_if_a_standby_has_not_imported_torch(tmp_
     assert "mlp, warm:" not in said
 
 
-def test_the_chart_of_recovery_times_shows_the_table_of_the_readme():
-    section = (ROOT / "README.md").read_text().partition("## How fast it recovers")[2].partition("\n## ")[0]
-    header, *rows = (row.split(" | ") for row in re.findall(r"(?m)^\| (.*) \|$", section.replace("**", "")))
-    table = {fault: dict(zip(header[1:], cells, strict=True)) for fault, *cells in rows}
-    path = ROOT / "docs/recovery.svg"
+def read_first_table(page: str, heading: str) -> dict[str, dict[str, str]]:
+    section = (ROOT / page).read_text().partition(f"# {heading}\n")[2]
+    table = re.search(r"(?m)(^\|.*\n)+", section)[0].replace("**", "").replace("`", "")
+    header, *rows = (row.split(" | ") for row in re.findall(r"(?m)^\| (.*) \|$", table))
+    return {title: dict(zip(header[1:], cells, strict=True)) for title, *cells in rows}
 
-    chart = grouped_bars("Seconds to recover from a fault on one of three nodes", table)
+
+def expect_chart(name: str, chart: str) -> None:
+    path = ROOT / "docs" / name
     if is_accepting():
         path.write_text(chart)
 
     assert path.read_text() == chart, "run `make accept`"
+
+
+def test_the_chart_of_recovery_times_shows_the_table_of_the_readme():
+    table = read_first_table("README.md", "How fast it recovers")
+    expect_chart("recovery.svg", grouped_bars("Seconds to recover from a fault on one of three nodes", table))
+
+
+def test_the_chart_of_the_whole_cost_shows_its_table():
+    table = read_first_table("docs/performance.md", "The whole cost of a fault")
+    parts = ["saves", "restarts", "repeated steps"]
+    bars = {title: {part: float(row[part]) for part in parts} for title, row in table.items()}
+
+    note = "A small GPT on CPUs, which loses a node each minute."
+    expect_chart("whole-cost.svg", stacked_bars("Seconds that each fault costs", bars, parts, "", note))
 
 
 @pytest.mark.parametrize(
