@@ -59,7 +59,7 @@ class Loop:
         self._writer = Writer(self._ranks, state, accepted)
         self._work = Work(has_optimizer=bool(state.optimizers))
         self._omitted_optimizers = OmittedOptimizers()
-        self._lasting_passes = LastingPasses(lambda: self._is_in_step)
+        self._lasting_passes = LastingPasses()
 
         self._number = numbers.start
         """The epoch or the step that runs, or that comes next."""
@@ -99,7 +99,7 @@ class Loop:
             # A script may compile the step of its optimizer, and our hook must not become a part of that.
             stack.enter_context(register_optimizer_step_post_hook(torch.compiler.disable(self._note_update)))
             stack.callback(self._leave)
-            stack.enter_context(self._lasting_passes.watching())
+            stack.enter_context(self._lasting_passes.watching(lambda: self._is_in_step))
             if self._unit == "steps":
                 yield from self._run_steps()
             else:

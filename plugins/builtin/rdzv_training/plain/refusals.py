@@ -141,23 +141,24 @@ def refuse_named_stream(state: State, loader: Any) -> None:
 class LastingPasses:
     """Finds a ``DataLoader`` whose pass the script continues from one step to the next. A resume would restart it."""
 
-    def __init__(self, is_in_step: Callable[[], bool]) -> None:
-        """Between two steps, the loop takes its own batches."""
+    def __init__(self) -> None:
         self.step = 0
-        self._is_in_step = is_in_step
         self._last_steps: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
         """By a loader's iterator: the step that has last taken a batch from it."""
 
     @contextmanager
-    def watching(self) -> Iterator[None]:
-        """Within this context, such a batch raises. Another thread may be an evaluation, and is left alone."""
+    def watching(self, is_in_step: Callable[[], bool]) -> Iterator[None]:
+        """Within this context, such a batch raises.
+
+        Another thread may be an evaluation, and is left alone. Between two steps, the loop takes its own batches.
+        """
         take_batch = _BaseDataLoaderIter.__next__
         thread = threading.get_ident()
         is_watching = True
 
         @wraps(take_batch)
         def take_watched_batch(batches: Any) -> Any:
-            if is_watching and threading.get_ident() == thread and self._is_in_step():
+            if is_watching and threading.get_ident() == thread and is_in_step():
                 self._check(batches)
             return take_batch(batches)
 
