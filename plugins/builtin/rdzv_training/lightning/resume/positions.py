@@ -269,10 +269,14 @@ class Positions:
         return prepared
 
     def _make_same_draws(self, position: Position) -> list[SameDraw[Snapshot]]:
-        """Leave out the samplers that Lightning has wrapped, whose draws :meth:`_draw` repeats."""
+        """Return a stand-in for each sampler that a resume would ask too often.
+
+        Those that Lightning has wrapped need none, because :meth:`_draw` repeats their draws.
+        """
         same_draws = []
         for number, loader in enumerate(self._loop.loaders):
             if may_draw_again(loader) and str(number) not in position.before_draws:
+                # A loader that starts processes asks for two iterators, and uses the second.
                 starts_processes = loader.num_workers > 0 and not self._were_processes_running(loader)
                 usual_count = 2 if starts_processes else 1
                 same_draws.append(SameDraw(loader, usual_count, self._take_snapshot, self.restore_generators))

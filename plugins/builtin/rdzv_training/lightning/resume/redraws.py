@@ -1,6 +1,6 @@
 """Lets torchdata's loader resume with a sampler that draws its order as soon as it is asked for an iterator.
 
-That loader asks more often when it resumes than when it begins, and each further question would draw another order.
+That loader asks more often when it resumes than when it begins, and each further call would draw another order.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ def may_draw_again(loader: Any) -> bool:
 class SameDraw[Snapshot]:
     """Stands in for the sampler while the loader starts.
 
-    The first ``usual_count`` questions are those of an undisturbed start. Each further one repeats the last of them,
-    and leaves the generators as they are.
+    The first ``usual_count`` calls of ``iter()`` are those of an undisturbed start. Each further one repeats the last
+    of them, and leaves the generators as they are.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class SameDraw[Snapshot]:
         self._read = read
         self._restore = restore
         self._snapshots: list[Snapshot] = []
-        """Before each usual question."""
+        """Before each usual call."""
 
     @property
     def generator(self) -> Any:

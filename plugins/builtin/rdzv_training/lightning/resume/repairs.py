@@ -284,7 +284,8 @@ class Repairs:
     def _end_batch(self, end: Call, fetcher: Any) -> None:
         if (repetition := self._repetition) is not None:
             self._end_repeated_batch(repetition)
-            if self._repetition is not None or not repetition.lacks_end:
+            was_last = self._repetition is None
+            if not (was_last and repetition.lacks_end):
                 return  # the checkpoint has all that followed this batch
 
         if self._trainer.global_step != self._step:
