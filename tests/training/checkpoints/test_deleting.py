@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import shutil
 from contextlib import nullcontext, suppress
@@ -145,6 +146,7 @@ def test_a_late_rank_cannot_complete_a_save_once_its_deletion_has_begun(tmp_path
             return Entries(sorted(entries, key=lambda entry: entry.name, reverse=is_reversed))
 
     create(marks.parent, f"state ranks-done/{done}")
+    gc.collect()  # a job that an earlier test has dropped then deletes its claim, which must not count here
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "scandir", scandir)

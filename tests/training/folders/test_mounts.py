@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import os
 from contextlib import nullcontext
 from pathlib import Path
@@ -209,6 +210,7 @@ def test_a_file_is_no_folder(tmp_path, monkeypatch):
 
 def test_forbidden_deletions_warn_once_and_are_made_up_for(tmp_path, monkeypatch, caplog):
     job = Job(tmp_path, keep=1)
+    gc.collect()  # a job that an earlier test has dropped then deletes its claim, which must not count here
     with monkeypatch.context() as patch:
         patch.setattr(os, "unlink", unlink := Mock(side_effect=OSError(errno.EPERM, "forbidden")))
         job.train(100).finish()
