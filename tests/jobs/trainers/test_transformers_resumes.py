@@ -134,7 +134,7 @@ OTHERS = {
     "a callback moves each save": ({"max_steps": 4, "ours": "first", "callbacks": ["MovesAway"]}, [{}]),
     "no more patience": (PATIENT, [{}, {"patience": []}]),
     "more steps": ({"max_steps": 6}, [{}, {"max_steps": 8}]),
-    "a hook ends each epoch": ({"callbacks": ["Shrinks"], "eval_strategy": "no", "max_steps": 8}, [{"kill": 5}, {}]),
+    "no evaluation": ({"eval_strategy": "no", "max_steps": 6}, [{}]),
     "an urgent save": (BY_EPOCHS, [{"stop": 4}]),
 }
 
@@ -256,11 +256,9 @@ def test_a_user_can_train_on_after_the_end(results: dict[str, Any], scene: str, 
     assert results[scene]["starts"][1]["steps"] == steps
 
 
-def test_a_resume_from_an_epochs_last_step_has_what_the_hook_of_its_end_has_done(results: dict[str, Any]):
-    scene = results["a hook ends each epoch"]
-
-    assert scene["starts"][1]["steps"] == [5, 6, 7, 8]
-    assert scene["starts"][1]["weights"] == scene["calm"]["weights"] == scene["alone"]["weights"]
+def test_a_save_by_steps_comes_before_the_hook_of_the_epochs_end(results: dict[str, Any]):
+    """That hook may fail, or swap in averaged weights."""
+    assert results["no evaluation"]["starts"][0]["events"][:3] == ["save 2", "save 4", "epoch end"]
 
 
 def test_adam_trains_on_if_the_script_changes_the_type_of_its_weights(results: dict[str, Any]):

@@ -139,11 +139,6 @@ class Draws(transformers.TrainerCallback):
         torch.rand(1)  # as a sampled text does
 
 
-class Shrinks(transformers.TrainerCallback):
-    def on_epoch_end(self, *_, model, **__):
-        model.weight.detach().mul_(0.9)  # as a pruning does
-
-
 class MovesAway(transformers.TrainerCallback):
     def on_save(self, args, state, *_, **__):
         os.rename(f"{args.output_dir}/checkpoint-{state.global_step}", f"{args.output_dir}/kept-{state.global_step}")

@@ -13,7 +13,6 @@ pytestmark = pytest.mark.needs_torch
 COUNTS = {
     "no callback": {},
     "0.1.27": {"/0.1.17": 1, "/0.1.18": 1, "/0.1.27": 1, "/0.1.27/ranks of 2": 1},
-    "0.1.28": {"/0.1.17": 1, "/0.1.27": 1, "/0.1.27/ranks of 2": 1, "/0.1.28/ranks of 2": 1},
     "after a round of three": {"/0.1.17": 4, "/0.1.18": 4, "/0.1.27": 4},
 }
 
@@ -53,11 +52,6 @@ def begin_second_step(store, workers: int):
 def test_a_step_begins_with_an_all_reduce_only_if_all_workers_have_the_callback(all_reduce, other, all_reduces):
     begin_second_step_beside(other)
     assert all_reduce.call_count == all_reduces
-
-
-@pytest.mark.parametrize("other", COUNTS)
-def test_saves_are_put_off_only_if_the_other_worker_votes_too(all_reduce, other):
-    assert begin_second_step_beside(other).can_all_put_off_saves == (other == "0.1.28")
 
 
 @pytest.mark.parametrize("other", COUNTS)

@@ -178,7 +178,7 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc] # Transformers 
         self._training.listen()
         self._store_gradient_order(state)
 
-        if stops.must_save_wait(args, state, control, self._training):
+        if self._training.can_all_repair and stops.must_save_wait(args, state, control):
             control.should_save = False
             self._saves_after_epoch = True
 

@@ -116,8 +116,6 @@ class Training:
     """A callback that ignores notices may be on only some of the workers."""
     can_all_repair = True
     """Each rank has this callback, so it may repair resumes. Another rank would save and stop at other steps."""
-    can_all_put_off_saves = True
-    """No rank has a callback of 0.1.27, which votes on a save only if the job evaluates by epochs."""
     _can_all_agree = False
     """The store has counted a callback on each worker, so all take part in :meth:`begin_save`."""
     _is_save_final = False
@@ -166,9 +164,9 @@ class Training:
         """Whether a notice is seen after the step in which it comes."""
         return self._notice_every == 1
 
-    def _name_ranks_key(self, release: str) -> str:
-        """Under this key, each rank counts itself once if its callback is of that release or a later one."""
-        return f"{self._key}/{release}/ranks of {_count_workers()}"
+    @property
+    def _ranks_key(self) -> str:
+        return f"{self._key}/0.1.27/ranks of {_count_workers()}"
 
     def prepare(self) -> None:
         """Before the loop: count this worker among those that have this callback, by counters in torch's store."""
@@ -183,8 +181,7 @@ class Training:
 
             for release in _COUNTERS:
                 store.add(f"{self._key}/{release}", 1)
-            for release in ("0.1.28", "0.1.27"):  # a complete count of the second shows that the first is final
-                count_rank(store, self._name_ranks_key(release), dist.get_rank())
+            count_rank(store, self._ranks_key, dist.get_rank())
 
     def count_callbacks(self) -> None:
         """Learn whether all workers have this callback.
@@ -200,8 +197,7 @@ class Training:
         self._can_all_agree = self.do_all_have_callback
 
         # The count of callbacks is too high if torch's store has outlasted a restart. This one counts each rank once.
-        self.can_all_repair = store.add(self._name_ranks_key("0.1.27"), 0) == _count_workers()
-        self.can_all_put_off_saves = store.add(self._name_ranks_key("0.1.28"), 0) == _count_workers()
+        self.can_all_repair = store.add(self._ranks_key, 0) == _count_workers()
 
     def agree_on_repairs(self, step: int) -> bool:
         """Return :attr:`can_all_repair` at a resume where no collective has followed :meth:`prepare`.

@@ -58,19 +58,12 @@ def undo(trainer: Any) -> None:
         internals.unwrap(trainer.callback_handler, event)
 
 
-def must_save_wait(args: Any, state: Any, control: Any, training: Training) -> bool:
-    """Whether the save after this step must wait for the hooks and the evaluation at the end of the epoch.
-
-    A resume would omit them. But a save that follows an evaluation by steps must have the weights of that evaluation.
+def must_save_wait(args: Any, state: Any, control: Any) -> bool:
+    """Whether the save after this step must wait for the evaluation of the epoch, which a resume would omit.
 
     All ranks must call it after the same steps, because it may make a collective.
     """
-    if args.eval_strategy == "epoch":
-        may_wait = training.can_all_repair
-    else:
-        may_wait = training.can_all_put_off_saves and not control.should_evaluate
-
-    trainer = internals.calling_trainer() if control.should_save and may_wait else None
+    trainer = internals.calling_trainer() if control.should_save and args.eval_strategy == "epoch" else None
     if trainer is None:
         return False
 
