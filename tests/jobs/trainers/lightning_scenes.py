@@ -10,6 +10,7 @@ import sys
 import tempfile
 import warnings
 from contextlib import nullcontext, suppress
+from itertools import batched
 from pathlib import Path
 from unittest import mock
 
@@ -114,6 +115,14 @@ class EagerSampler(data.Sampler):
         return iter(torch.randperm(len(ROWS)).tolist())
 
 
+class ByGroup(data.BatchSampler):
+    """It looks at the sampler's dataset, as one that groups images by their shape does."""
+
+    def __iter__(self):
+        indices = [index for index in self.sampler if len(self.sampler.dataset[index])]
+        yield from map(list, batched(indices, self.batch_size, strict=True))
+
+
 class FromTheStep:
     """It resumes by itself, and always offers a whole epoch."""
 
@@ -171,6 +180,12 @@ LOADERS = {
         ROWS, sampler=EagerSampler(), persistent_workers=True, **PROCESS
     ),
     "stateful and weighted": lambda: stateful(ROWS, sampler=data.WeightedRandomSampler(range(1, 13), 12)),
+    "grouped": lambda: StatefulDataLoader(
+        ROWS, batch_sampler=ByGroup(data.DistributedSampler(ROWS, 1, 0), 2, False), **PROCESS
+    ),
+    "stateful and weighted, with a kept process": lambda: stateful(
+        ROWS, sampler=data.WeightedRandomSampler(range(1, 13), 12), persistent_workers=True, **PROCESS
+    ),
     "lazy": LazyLoader,
     "counting": CountingLoader,
     "own sampler": lambda: data.DataLoader(ROWS, 2, sampler=OwnSampler(ROWS)),

@@ -68,6 +68,8 @@ RESTARTS = {
     "an eager sampler, and a process": ({"loader": "eager sampler, and a process"}, (3, 9)),
     "an eager sampler, and a kept process": ({"loader": "eager sampler, and a kept process"}, (3, 9)),
     "a lazy sampler below a state": ({"loader": "stateful and weighted"}, (3, 9)),
+    "a lazy sampler, and a kept process": ({"loader": "stateful and weighted, with a kept process"}, (3, 9, 11)),
+    "a batch sampler reads its sampler": ({"loader": "grouped"}, (3, 9)),
     "state in another type than the weights": ({"optimizer": "precise", "trainer": {"precision": "bf16-true"}}, (9,)),
     "swa within an epoch": (SWA, (9, 11)),
     "swa before its extra epoch": (SWA, (19,)),

@@ -276,10 +276,10 @@ class Positions:
         same_draws = []
         for number, loader in enumerate(self._loop.loaders):
             if may_draw_again(loader) and str(number) not in position.before_draws:
-                # A loader that starts processes asks for two iterators, and uses the second.
-                starts_processes = loader.num_workers > 0 and not self._were_processes_running(loader)
-                usual_count = 2 if starts_processes else 1
-                same_draws.append(SameDraw(loader, usual_count, self._take_snapshot, self.restore_generators))
+                had_processes = self._were_processes_running(loader)
+                same_draws.append(
+                    SameDraw(loader, self._take_snapshot, self.restore_generators, had_processes=had_processes)
+                )
         return same_draws
 
     def _were_processes_running(self, loader: Any) -> bool:
