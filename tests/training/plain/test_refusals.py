@@ -342,18 +342,19 @@ def test_batches_of_one_pass_in_consecutive_steps_are_refused(tmp_path, make_sou
     assert _BaseDataLoaderIter.__next__ is take_batch
 
 
-@pytest.mark.parametrize("has_pass", [True, False], ids=["a second loader", "epochs without enumerate()"])
-def test_a_lasting_pass_is_refused_within_epochs_too(tmp_path, has_pass):
-    batches = []
-
+@pytest.mark.parametrize("has_pass", [True, False], ids=["in each step", "in each epoch"])
+def test_a_lasting_pass_for_a_log_is_not_refused_within_epochs(tmp_path, has_pass):
     def script(start):
-        checkpoints, second = start.name(model=make_model()), iter(make_loader())
+        (model, optimizer), loader = make_learner(), make_loader()
+        previews = endlessly(torch.utils.data.DataLoader(range(100), generator=torch.Generator()))
+        checkpoints = start.name(model=model, optimizer=optimizer)
         for _ in checkpoints.epochs(3):
-            batches.extend(next(second) for _ in (checkpoints.enumerate(make_loader()) if has_pass else [0]))
+            for _, batch in checkpoints.enumerate(loader) if has_pass else [(0, next(iter(loader)))]:
+                start.train(model, optimizer, batch)
+                next(previews)
+        return model.state_dict()
 
-    with pytest.raises(TrainingRefused, match=r"pass zip\(first, second\)"):
-        run(script, tmp_path, every=None)
-    assert len(batches) == 1
+    expect_exact_resume(script, tmp_path, every=None, notice_in=2, after=2)
 
 
 def test_two_zipped_loaders_and_evaluations_are_not_refused(tmp_path):
@@ -370,19 +371,46 @@ def test_two_zipped_loaders_and_evaluations_are_not_refused(tmp_path):
     expect_exact_resume(script, tmp_path, every=None, notice_in=6, after=6)
 
 
-def test_a_stream_in_the_dict_is_refused_before_its_first_batch_if_its_loader_has_no_state(tmp_path):
-    class Stream(torch.utils.data.IterableDataset):
-        state_dict = load_state_dict = dict
+class CountingStream(torch.utils.data.IterableDataset):
+    """It shuffles by its number of epochs. Its state has the counts that it is given."""
 
-        def __iter__(self):
-            pytest.fail("it was read")
+    def __init__(self, *counted):
+        self.counts = dict.fromkeys(counted, 0)
 
-    def script(start):
-        stream = Stream()
-        list(start.name(model=make_model(), data=stream).enumerate(torch.utils.data.DataLoader(stream)))
+    def __iter__(self):
+        self.counts["epochs"] += 1
+        for sample in torch.rand(12, 2, generator=torch.Generator().manual_seed(self.counts["epochs"])):
+            if "samples" in self.counts:
+                self.counts["samples"] += 1
+            yield sample
 
+    def state_dict(self):
+        return dict(self.counts)
+
+    def load_state_dict(self, counts):
+        self.counts = dict(counts)
+
+
+def train_on_named_stream(start, stream):
+    (model, optimizer), loader = make_learner(), torch.utils.data.DataLoader(stream, 3)
+    checkpoints = start.name(model=model, optimizer=optimizer, data=stream)
+    for _ in checkpoints.epochs(3):
+        for _, batch in checkpoints.enumerate(loader):
+            start.train(model, optimizer, batch)
+    return model.state_dict()
+
+
+def test_a_stream_whose_position_is_in_the_dict_is_refused_before_the_first_save(tmp_path):
     with pytest.raises(TrainingRefused, match="would skip batches of the stream 'data'"):
-        run(script, tmp_path, every=None)
+        run(lambda start: train_on_named_stream(start, CountingStream("epochs", "samples")), tmp_path, every=1)
+    assert not list(tmp_path.glob("step-*"))
+
+
+def test_a_stream_whose_epoch_is_in_the_dict_resumes_exactly(tmp_path):
+    def script(start):
+        return train_on_named_stream(start, CountingStream("epochs"))
+
+    expect_exact_resume(script, tmp_path, every=None, notice_in=6, after=6)
 
 
 def test_an_average_of_tied_weights_may_replace_its_tensors(tmp_path):

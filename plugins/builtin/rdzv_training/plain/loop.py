@@ -27,7 +27,7 @@ from rdzv_training.plain.loadable import AcceptedClasses
 from rdzv_training.plain.moments import Moments
 from rdzv_training.plain.passes import Pass
 from rdzv_training.plain.records import Moment, Position, Unit, Way
-from rdzv_training.plain.refusals import LastingPasses, OmittedOptimizers, refuse_named_stream
+from rdzv_training.plain.refusals import LastingPasses, OmittedOptimizers, start_checked_pass
 from rdzv_training.plain.resuming import Resume
 from rdzv_training.plain.state import State
 from rdzv_training.plain.trees import list_leaves
@@ -99,8 +99,8 @@ class Loop:
             # A script may compile the step of its optimizer, and our hook must not become a part of that.
             stack.enter_context(register_optimizer_step_post_hook(torch.compiler.disable(self._note_update)))
             stack.callback(self._leave)
-            stack.enter_context(self._lasting_passes.watching(lambda: self._is_in_step))
             if self._unit == "steps":
+                stack.enter_context(self._lasting_passes.watching())
                 yield from self._run_steps()
             else:
                 yield from self._run_epochs()
@@ -114,6 +114,7 @@ class Loop:
             self._number = number
             if self._saver.is_save_due:
                 self._save_between_numbers()
+            self._lasting_passes.step += 1
             self._begin_step()
             yield number
             self._end_step()
@@ -164,7 +165,6 @@ class Loop:
         self.check_new_pass()
         self._is_in_step = False
         loader, bar = passes.split_bar(loader)
-        refuse_named_stream(State(self._named), loader)
         resume, self._resume = self._resume, None
         this = resume.enter_pass(loader) if resume else self._start_pass(loader)
         self._pass = this
@@ -193,9 +193,11 @@ class Loop:
                 bar.close()
 
     def _start_pass(self, loader: Any) -> Pass:
-        at_start = self._moments.read(State(self._named), loader)
+        state = State(self._named)
+        at_start = self._moments.read(state, loader)
         had_processes = passes.has_processes(loader)
-        return Pass(loader=loader, batches=iter(loader), at_start=at_start, had_processes=had_processes)
+        batches = start_checked_pass(state, loader)
+        return Pass(loader=loader, batches=batches, at_start=at_start, had_processes=had_processes)
 
     def _fetch(self, this: Pass) -> Any:
         """Return the next batch, or ``_END``. If a save is due, it is made only if there is a batch to resume with."""
@@ -230,7 +232,6 @@ class Loop:
         if self._omitted_optimizers.has_news:
             self._omitted_optimizers.check(State(self._named), was_in_step=False)
         self._is_in_step = self._is_unsaved = True
-        self._lasting_passes.step += 1
         self._work.begin()
 
     def _end_step(self) -> bool:

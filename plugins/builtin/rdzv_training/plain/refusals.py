@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import wraps
+from itertools import chain, islice
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -15,6 +16,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from rdzv_launcher.for_training import TrainingRefused
 from rdzv_training.plain import parts
+from rdzv_training.plain.checksums import sum_value
 from rdzv_training.plain.state import State
 from rdzv_training.plain.trees import Leaves, TreePath, describe, is_dense, is_sharded, list_leaves
 from rdzv_training.state.loaders import has_state, is_torchs_stream
@@ -125,21 +127,34 @@ class SeparatedTensors:
                 )
 
 
-def refuse_named_stream(state: State, loader: Any) -> None:
-    """A resume would take such a stream to its position twice: by its state, and by reading it again."""
-    if not is_torchs_stream(loader) or has_state(loader):
-        return
+def start_checked_pass(state: State, loader: Any) -> Iterator[Any]:
+    """Start a pass. It raises at its second batch if the dict names a stream whose state moves with each batch.
 
-    for name, part in state.parts.items():
-        if part is loader.dataset:
-            raise TrainingRefused(
-                f"A resume would skip batches of the stream {name!r}, because its DataLoader has no state. Leave that "
-                "stream out of the dict. To resume it from its own state, use torchdata's StatefulDataLoader."
-            )
+    A resume would take that stream to its position twice: by its state, and by reading it again.
+    """
+    batches: Iterator[Any] = iter(loader)
+    if is_torchs_stream(loader) and not has_state(loader):
+        for name, part in state.parts.items():
+            if part is loader.dataset:
+                return _refuse_moving_state(name, part, batches)
+    return batches
+
+
+def _refuse_moving_state(name: str, stream: Any, batches: Iterator[Any]) -> Iterator[Any]:
+    yield from islice(batches, 1)  # with it, a stream may count its epochs
+
+    before = sum_value(parts.read(stream))
+    second = list(islice(batches, 1))
+    if second and sum_value(parts.read(stream)) != before:
+        raise TrainingRefused(
+            f"A resume would skip batches of the stream {name!r}, because its DataLoader has no state. Leave that "
+            "stream out of the dict. To resume it from its own state, use torchdata's StatefulDataLoader."
+        )
+    yield from chain(second, batches)
 
 
 class LastingPasses:
-    """Finds a ``DataLoader`` whose pass the script continues from one step to the next. A resume would restart it."""
+    """Finds a ``DataLoader`` whose pass goes on from one step of ``steps()`` to the next. A resume would restart it."""
 
     def __init__(self) -> None:
         self.step = 0
@@ -147,18 +162,15 @@ class LastingPasses:
         """By a loader's iterator: the step that has last taken a batch from it."""
 
     @contextmanager
-    def watching(self, is_in_step: Callable[[], bool]) -> Iterator[None]:
-        """Within this context, such a batch raises.
-
-        Another thread may be an evaluation, and is left alone. Between two steps, the loop takes its own batches.
-        """
+    def watching(self) -> Iterator[None]:
+        """Within this context, such a batch raises. Another thread may be an evaluation, and is left alone."""
         take_batch = _BaseDataLoaderIter.__next__
         thread = threading.get_ident()
         is_watching = True
 
         @wraps(take_batch)
         def take_watched_batch(batches: Any) -> Any:
-            if is_watching and threading.get_ident() == thread and is_in_step():
+            if is_watching and threading.get_ident() == thread:
                 self._check(batches)
             return take_batch(batches)
 
@@ -174,8 +186,8 @@ class LastingPasses:
         is_new_pass = not batches._num_yielded  # a loader that keeps its processes also keeps its iterator
         if not is_new_pass and self._last_steps.get(batches) == self.step - 1:
             raise TrainingRefused(
-                "The script takes batches of one DataLoader in consecutive steps of its loop. A resume would begin at "
-                "that loader's first batch. Loop over checkpoints.enumerate(loader) instead, within "
-                "checkpoints.epochs() if the job has several epochs. For two loaders, pass zip(first, second)."
+                "The script takes batches of one DataLoader in consecutive steps of checkpoints.steps(). A resume "
+                "would begin at that loader's first batch. Loop over checkpoints.enumerate(loader) instead, within "
+                "checkpoints.epochs() if the job has several epochs."
             )
         self._last_steps[batches] = self.step
