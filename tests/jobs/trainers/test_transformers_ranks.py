@@ -48,6 +48,7 @@ CHANGED = {
     "the user halves the batch": ([on(1, 4, **FOURS), on(1)], 2),
     "the user halves a batch that was kept": ([on(2, 3), on(1, 6), on(1, **ONES)], 1),
     "a subclass has its own loader": ([on(2, 4, own_loader=True), on(1, own_loader=True)], 2),
+    "each batch would have one sample": ([on(3, 4), on(2)], 4),
     "a node returns after one step": ([on(3, 8, **ONES), on(2, 9, **ONES), on(3, **ONES)], 3),
     "a node joins after one step": ([on(1, 1, **ONES), on(2, **ONES)], 2),
 }

@@ -32,6 +32,8 @@ def divide(global_batch: int, world_size: int, largest_size: int) -> Share | Non
     if rest or not samples:
         return None
     size = max(size for size in range(1, largest_size + 1) if samples % size == 0)
+    if size == 1 < largest_size:  # a BatchNorm may fail, and a contrastive loss would have no negatives
+        return None
     return Share(batch_count=samples // size, batch_size=size)
 
 
