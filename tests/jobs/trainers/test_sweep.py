@@ -23,6 +23,8 @@ from tests.jobs.trainers.sweep.verdicts import Restart, Verdict, judge
 
 ROOT = Path(__file__).parents[3]
 IS_OLDEST = TRAINERS.name == "trainers-oldest"
+WAITS_FOR_SAVES = "The training waits for each save"
+"""With the oldest Lightning, we turn saves in the background off, and say so."""
 
 
 class Known(NamedTuple):
@@ -140,7 +142,8 @@ def test_a_restart_loses_at_most_the_interrupted_save(tmp_path, trainer, names):
         is_troubled = any(is_known(trainer, restart, verdict) for verdict in judge(restart) - {Verdict.SKIPS_A_SAVE})
         if restart.kill == "the end" and not is_troubled and restart.setup not in ("a cut file", "power loss"):
             assert not judge(restart), restart
-            assert not restart.warnings, restart
+            expected = [WAITS_FOR_SAVES] if IS_OLDEST and "background" in restart.setup else []
+            assert [text.partition(",")[0] for text in restart.warnings] == expected, restart
 
 
 SOUND = Restart(
