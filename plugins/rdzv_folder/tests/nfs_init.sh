@@ -22,7 +22,7 @@ rpcbind
 exportfs -i -o rw,sync,no_root_squash,no_subtree_check,fsid=0 10.78.0.0/16:/run/disk
 rpc.mountd 2>/dev/null # it misses IPv6
 rpc.nfsd --grace-time 10 8
-echo Y >/proc/fs/nfsd/v4_end_grace
+echo Y >/proc/fs/nfsd/v4_end_grace || : # newer kernels may refuse; the clients then wait for it
 
 for n in 1 2 3; do
     ip netns add client$n
