@@ -126,6 +126,20 @@ def test_a_bucket_gets_no_claim(tmp_path, monkeypatch):
     assert claims_in(tmp_path) == []
 
 
+@pytest.mark.parametrize(
+    ("system", "job", "has_waited"), [("ext4", "other", False), ("nfs4", "other", True), ("nfs4", "own", False)]
+)
+def test_on_nfs_only_silence_ends_the_unlocked_claim_of_another_job(tmp_path, monkeypatch, system, job, has_waited):
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "own")
+    monkeypatch.setattr(mounts, "read_type", lambda _: system)
+    monkeypatch.setattr(claim, "SILENT_SECONDS", 0)
+    (tmp_path / f"{claim.PREFIX}{job}-1{claim.SUFFIX}").touch()
+
+    assert claim.claim(tmp_path) == has_waited
+    claim.release(tmp_path)
+    assert claims_in(tmp_path) == []
+
+
 def test_the_claim_of_another_user_is_neither_awaited_nor_deleted(tmp_path, monkeypatch):
     foreign = tmp_path / f"{claim.PREFIX}other-1{claim.SUFFIX}"
     foreign.touch()

@@ -179,6 +179,7 @@ class _FolderClaims:
 
     def __init__(self, real_folder: Path) -> None:
         self.place = real_folder
+        self._is_on_nfs = Mount(real_folder).is_nfs
 
     def begin(self) -> None:
         _held[self.place] = _Claim(self.place)
@@ -192,7 +193,9 @@ class _FolderClaims:
         return [name for name in others if self.read_beat(name) is not None]
 
     def read_beat(self, name: str) -> int | None:
-        return _read_beat_or_delete(self.place / name)
+        # A newer NFS server may delegate the file to this host, which then finds another host's lock free.
+        trusts_lock = not self._is_on_nfs or _may_be_own(name)
+        return _read_beat_or_delete(self.place / name, trusts_lock=trusts_lock)
 
     def delete(self, name: str) -> None:
         _delete(self.place / name)
@@ -294,11 +297,13 @@ def _job_of(name: str) -> str:
     return name.removeprefix(PREFIX).rpartition("-")[0]
 
 
-def _read_beat_or_delete(path: Path) -> int | None:
-    """Return the file's time if it is known to be locked. Delete it if it is known to be free: its job was killed."""
+def _read_beat_or_delete(path: Path, *, trusts_lock: bool) -> int | None:
+    """Return the file's time if it counts as locked. Delete it if it is known to be free: its job was killed."""
     try:
         with path.open("r+b") as file:  # opening it makes NFS ask its server for the time
             beat = os.fstat(file.fileno()).st_mtime_ns
+            if not trusts_lock:
+                return beat
             try:
                 os.lockf(file.fileno(), os.F_TLOCK, 0)
             except OSError as error:

@@ -41,6 +41,7 @@ class Mount:
         self._folder = folder
         self._type = read_type(folder)
         self.is_fuse = self._type.startswith("fuse")
+        self.is_nfs = self._type.startswith("nfs")
 
     def refresh(self, folder: Path) -> bool:
         """On FUSE, make the next listing of a folder fresh, with one probe. Return whether it has done so.
