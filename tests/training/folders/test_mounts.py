@@ -194,8 +194,10 @@ def test_probes_that_cannot_be_deleted_do_not_pile_up(tmp_path, monkeypatch):
     assert len(mount.probes) == 1
 
 
-def test_the_loser_of_a_race_for_a_folder_tries_again(tmp_path, monkeypatch):
-    monkeypatch.setattr(mounts, "sleep", lambda _: monkeypatch.undo())
+@pytest.mark.parametrize("what_helps", [(mounts, "sleep"), (os, "listdir")], ids=["a wait", "a listing"])
+def test_the_loser_of_a_race_for_a_folder_tries_again(tmp_path, monkeypatch, what_helps):
+    monkeypatch.setattr(mounts, "sleep", Mock())
+    monkeypatch.setattr(*what_helps, lambda _: monkeypatch.undo())
     monkeypatch.setattr(os, "mkdir", Mock(side_effect=FileExistsError(errno.EEXIST, "exists")))
     mounts.create_folder(tmp_path / "new")
     assert (tmp_path / "new").is_dir()

@@ -117,6 +117,8 @@ def create_folder(folder: Path, *, parents: bool = False) -> None:
         folder.mkdir(parents=parents, exist_ok=True)
     except FileExistsError:  # the loser of that race may not see the folder yet
         sleep(1)
+        with suppress(OSError):
+            os.listdir(folder.parent)  # a newer NFS client forgets only then that the folder was missing
         folder.mkdir(parents=parents, exist_ok=True)
 
 
