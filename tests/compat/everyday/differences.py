@@ -31,6 +31,7 @@ RACE_OF_TWO = re.compile(
     r"""\.(
     account\.0\.(causes | hosts | lost_seconds)
     | first\.ended\..*\.nodes | round_decided\.1\.left  # k8s forgets the members if one knows that it is the last
+    | job_stopped\.\d\.addr  # the node that has left last
     )""",
     re.VERBOSE,
 )
