@@ -406,6 +406,17 @@ def test_a_stream_whose_position_is_in_the_dict_is_refused_before_the_first_save
     assert not list(tmp_path.glob("step-*"))
 
 
+@pytest.mark.parametrize(
+    "read_state",
+    [lambda self: {"shard": self.counts["samples"] // 8}, lambda self: {"generator": torch.Generator().get_state()}],
+    ids=["it moves later", "a tensor"],
+)
+def test_a_stream_in_the_dict_is_refused_if_a_resume_could_not_rewind_its_state(tmp_path, monkeypatch, read_state):
+    monkeypatch.setattr(CountingStream, "state_dict", read_state)
+    with pytest.raises(TrainingRefused, match="would skip batches of the stream 'data'"):
+        run(lambda start: train_on_named_stream(start, CountingStream("epochs", "samples")), tmp_path, every=None)
+
+
 def test_a_stream_whose_epoch_is_in_the_dict_resumes_exactly(tmp_path):
     def script(start):
         return train_on_named_stream(start, CountingStream("epochs"))

@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import wraps
-from itertools import chain, islice
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -18,7 +17,7 @@ from rdzv_launcher.for_training import TrainingRefused
 from rdzv_training.plain import parts
 from rdzv_training.plain.checksums import sum_value
 from rdzv_training.plain.state import State
-from rdzv_training.plain.trees import Leaves, TreePath, describe, is_dense, is_sharded, list_leaves
+from rdzv_training.plain.trees import Leaves, TreePath, describe, has_tensors, is_dense, is_sharded, list_leaves
 from rdzv_training.state.loaders import has_state, is_torchs_stream
 
 
@@ -128,9 +127,10 @@ class SeparatedTensors:
 
 
 def start_checked_pass(state: State, loader: Any) -> Iterator[Any]:
-    """Start a pass. It raises at its second batch if the dict names a stream whose state moves with each batch.
+    """Start a pass. It raises if the dict names a stream whose state moves with its batches, or has tensors.
 
-    A resume would take that stream to its position twice: by its state, and by reading it again.
+    A resume would take that stream to its position twice: by its state, and by reading it again. And no moment holds
+    tensors, so it could not go back to the start of the pass.
     """
     batches: Iterator[Any] = iter(loader)
     if is_torchs_stream(loader) and not has_state(loader):
@@ -141,16 +141,16 @@ def start_checked_pass(state: State, loader: Any) -> Iterator[Any]:
 
 
 def _refuse_moving_state(name: str, stream: Any, batches: Iterator[Any]) -> Iterator[Any]:
-    yield from islice(batches, 1)  # with it, a stream may count its epochs
-
-    before = sum_value(parts.read(stream))
-    second = list(islice(batches, 1))
-    if second and sum_value(parts.read(stream)) != before:
-        raise TrainingRefused(
-            f"A resume would skip batches of the stream {name!r}, because its DataLoader has no state. Leave that "
-            "stream out of the dict. To resume it from its own state, use torchdata's StatefulDataLoader."
-        )
-    yield from chain(second, batches)
+    before = None  # with its first batch, a stream may count its epochs
+    for batch in batches:
+        tree = parts.read(stream)
+        if has_tensors(tree) or before not in (None, sum_value(tree)):
+            raise TrainingRefused(
+                f"A resume would skip batches of the stream {name!r}, because its DataLoader has no state. Leave that "
+                "stream out of the dict. To resume it from its own state, use torchdata's StatefulDataLoader."
+            )
+        yield batch
+        before = sum_value(parts.read(stream))  # the script may change it in a step
 
 
 class LastingPasses:
