@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.needs_torch,
     pytest.mark.needs_trainers,
     pytest.mark.slow,
-    pytest.mark.timeout(600),
+    pytest.mark.timeout(1800),  # one process plays all scenes, beside the jobs of other tests
     pytest.mark.xdist_group("transformers-resumes"),
 ]
 
