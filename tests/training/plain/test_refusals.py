@@ -391,17 +391,17 @@ class CountingStream(torch.utils.data.IterableDataset):
         self.counts = dict(counts)
 
 
-def train_on_named_stream(start, stream):
+def train_on_named_stream(start, stream, epoch_count=3):
     (model, optimizer), loader = make_learner(), torch.utils.data.DataLoader(stream, 3)
     checkpoints = start.name(model=model, optimizer=optimizer, data=stream)
-    for _ in checkpoints.epochs(3):
+    for _ in checkpoints.epochs(epoch_count):
         for _, batch in checkpoints.enumerate(loader):
             start.train(model, optimizer, batch)
     return model.state_dict()
 
 
 def test_a_stream_whose_position_is_in_the_dict_is_refused_before_the_first_save(tmp_path):
-    with pytest.raises(TrainingRefused, match="would skip batches of the stream 'data'"):
+    with pytest.raises(TrainingRefused, match="could not rewind the stream 'data'"):
         run(lambda start: train_on_named_stream(start, CountingStream("epochs", "samples")), tmp_path, every=1)
     assert not list(tmp_path.glob("step-*"))
 
@@ -413,11 +413,35 @@ def test_a_stream_whose_position_is_in_the_dict_is_refused_before_the_first_save
 )
 def test_a_stream_in_the_dict_is_refused_if_a_resume_could_not_rewind_its_state(tmp_path, monkeypatch, read_state):
     monkeypatch.setattr(CountingStream, "state_dict", read_state)
-    with pytest.raises(TrainingRefused, match="would skip batches of the stream 'data'"):
+    with pytest.raises(TrainingRefused, match="could not rewind the stream 'data'"):
         run(lambda start: train_on_named_stream(start, CountingStream("epochs", "samples")), tmp_path, every=None)
 
 
-def test_a_stream_whose_epoch_is_in_the_dict_resumes_exactly(tmp_path):
+def test_a_stream_whose_state_first_moves_after_a_resume_is_refused_too(tmp_path, monkeypatch):
+    monkeypatch.setattr(CountingStream, "state_dict", lambda self: {"shard": self.counts["samples"] // 10})
+    monkeypatch.setattr(CountingStream, "load_state_dict", lambda self, tree: None)
+
+    def script(start):
+        return train_on_named_stream(start, CountingStream("epochs", "samples"), epoch_count=1)
+
+    run(script, tmp_path, every=None, notice_in=1)
+    with pytest.raises(TrainingRefused, match="could not rewind the stream 'data'"):
+        run(script, tmp_path, every=None)
+
+
+class Counts:
+    """Its ``repr()`` has an address."""
+
+    def __init__(self, counts):
+        self.counts = dict(counts)
+
+
+@pytest.mark.parametrize("is_in_an_object", [False, True], ids=["plain", "in a new object"])
+def test_a_stream_whose_epoch_is_in_the_dict_resumes_exactly(tmp_path, monkeypatch, is_in_an_object):
+    if is_in_an_object:
+        monkeypatch.setattr(CountingStream, "state_dict", lambda self: {"all": Counts(self.counts)})
+        monkeypatch.setattr(CountingStream, "load_state_dict", lambda self, tree: vars(self).update(vars(tree["all"])))
+
     def script(start):
         return train_on_named_stream(start, CountingStream("epochs"))
 

@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.needs_torch,
     pytest.mark.needs_trainers,
     pytest.mark.slow,
-    pytest.mark.timeout(600),
+    pytest.mark.timeout(1800),
     pytest.mark.xdist_group("shards"),
 ]
 

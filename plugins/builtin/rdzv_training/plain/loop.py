@@ -27,7 +27,7 @@ from rdzv_training.plain.loadable import AcceptedClasses
 from rdzv_training.plain.moments import Moments
 from rdzv_training.plain.passes import Pass
 from rdzv_training.plain.records import Moment, Position, Unit, Way
-from rdzv_training.plain.refusals import LastingPasses, OmittedOptimizers, start_checked_pass
+from rdzv_training.plain.refusals import LastingPasses, OmittedOptimizers, watch_named_stream
 from rdzv_training.plain.resuming import Resume
 from rdzv_training.plain.state import State
 from rdzv_training.plain.trees import list_leaves
@@ -167,6 +167,7 @@ class Loop:
         loader, bar = passes.split_bar(loader)
         resume, self._resume = self._resume, None
         this = resume.enter_pass(loader) if resume else self._start_pass(loader)
+        this.batches = watch_named_stream(State(self._named), this)
         self._pass = this
 
         try:
@@ -193,11 +194,9 @@ class Loop:
                 bar.close()
 
     def _start_pass(self, loader: Any) -> Pass:
-        state = State(self._named)
-        at_start = self._moments.read(state, loader)
+        at_start = self._moments.read(State(self._named), loader)
         had_processes = passes.has_processes(loader)
-        batches = start_checked_pass(state, loader)
-        return Pass(loader=loader, batches=batches, at_start=at_start, had_processes=had_processes)
+        return Pass(loader=loader, batches=iter(loader), at_start=at_start, had_processes=had_processes)
 
     def _fetch(self, this: Pass) -> Any:
         """Return the next batch, or ``_END``. If a save is due, it is made only if there is a batch to resume with."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import threading
 from collections import defaultdict
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from rdzv_launcher.for_training import TrainingRefused
 from rdzv_training.plain import parts
-from rdzv_training.plain.checksums import sum_value
+from rdzv_training.plain.passes import Pass
 from rdzv_training.plain.state import State
 from rdzv_training.plain.trees import Leaves, TreePath, describe, has_tensors, is_dense, is_sharded, list_leaves
 from rdzv_training.state.loaders import has_state, is_torchs_stream
@@ -126,31 +127,31 @@ class SeparatedTensors:
                 )
 
 
-def start_checked_pass(state: State, loader: Any) -> Iterator[Any]:
-    """Start a pass. It raises if the dict names a stream whose state moves with its batches, or has tensors.
+def watch_named_stream(state: State, this: Pass) -> Iterator[Any]:
+    """Return the batches. They raise if the dict names their stream, and its state moves with them or has tensors.
 
     A resume would take that stream to its position twice: by its state, and by reading it again. And no moment holds
     tensors, so it could not go back to the start of the pass.
     """
-    batches: Iterator[Any] = iter(loader)
-    if is_torchs_stream(loader) and not has_state(loader):
+    if is_torchs_stream(this.loader) and not has_state(this.loader):
         for name, part in state.parts.items():
-            if part is loader.dataset:
-                return _refuse_moving_state(name, part, batches)
-    return batches
+            if part is this.loader.dataset:
+                return _refuse_moving_state(name, part, this.batches, this.index)
+    return this.batches
 
 
-def _refuse_moving_state(name: str, stream: Any, batches: Iterator[Any]) -> Iterator[Any]:
-    before = None  # with its first batch, a stream may count its epochs
-    for batch in batches:
+def _refuse_moving_state(name: str, stream: Any, batches: Iterator[Any], first_index: int) -> Iterator[Any]:
+    before = pickle.dumps(parts.read(stream))
+    for index, batch in enumerate(batches, first_index):
         tree = parts.read(stream)
-        if has_tensors(tree) or before not in (None, sum_value(tree)):
+        has_moved = index > 0 and pickle.dumps(tree) != before  # with its first batch, a stream may count its epochs
+        if has_moved or has_tensors(tree):
             raise TrainingRefused(
-                f"A resume would skip batches of the stream {name!r}, because its DataLoader has no state. Leave that "
+                f"A resume could not rewind the stream {name!r}, because its DataLoader has no state. Leave that "
                 "stream out of the dict. To resume it from its own state, use torchdata's StatefulDataLoader."
             )
         yield batch
-        before = sum_value(parts.read(stream))  # the script may change it in a step
+        before = pickle.dumps(parts.read(stream))  # the script may change it in a step
 
 
 class LastingPasses:
