@@ -9,7 +9,7 @@ The loop:
 - ``resuming`` leads the loop back to the position of its checkpoint.
 - ``passes`` starts a loader, and ``work`` sees what a step has done.
 - ``moments`` copies the generators and the small values, so that a resume can enter an epoch at its top.
-- ``refusals`` finds the scripts that a resume would harm.
+- ``refusals`` finds the scripts that a resume would harm, and ``streams`` the streams.
 
 The state:
 

@@ -27,9 +27,10 @@ from rdzv_training.plain.loadable import AcceptedClasses
 from rdzv_training.plain.moments import Moments
 from rdzv_training.plain.passes import Pass
 from rdzv_training.plain.records import Moment, Position, Unit, Way
-from rdzv_training.plain.refusals import LastingPasses, OmittedOptimizers, watch_named_stream
+from rdzv_training.plain.refusals import LastingPasses, OmittedOptimizers
 from rdzv_training.plain.resuming import Resume
 from rdzv_training.plain.state import State
+from rdzv_training.plain.streams import watch_named_streams
 from rdzv_training.plain.trees import list_leaves
 from rdzv_training.plain.work import Work
 from rdzv_training.plain.writing import Verdict, Writer
@@ -167,7 +168,7 @@ class Loop:
         loader, bar = passes.split_bar(loader)
         resume, self._resume = self._resume, None
         this = resume.enter_pass(loader) if resume else self._start_pass(loader)
-        this.batches = watch_named_stream(State(self._named), this)
+        this.batches = watch_named_streams(State(self._named), this)
         self._pass = this
 
         try:

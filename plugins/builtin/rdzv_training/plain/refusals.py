@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import threading
 from collections import defaultdict
 from collections.abc import Iterator
@@ -16,10 +15,8 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from rdzv_launcher.for_training import TrainingRefused
 from rdzv_training.plain import parts
-from rdzv_training.plain.passes import Pass
 from rdzv_training.plain.state import State
-from rdzv_training.plain.trees import Leaves, TreePath, describe, has_tensors, is_dense, is_sharded, list_leaves
-from rdzv_training.state.loaders import has_state, is_torchs_stream
+from rdzv_training.plain.trees import Leaves, TreePath, describe, is_dense, is_sharded, list_leaves
 
 
 class OmittedOptimizers:
@@ -125,33 +122,6 @@ class SeparatedTensors:
                     f"A resume could not load the tensor at {describe(path)}, because it shared its memory with "
                     f"{describe(other)} when the loop began. Begin with a clone() of each tensor."
                 )
-
-
-def watch_named_stream(state: State, this: Pass) -> Iterator[Any]:
-    """Return the batches. They raise if the dict names their stream, and its state moves with them or has tensors.
-
-    A resume would take that stream to its position twice: by its state, and by reading it again. And no moment holds
-    tensors, so it could not go back to the start of the pass.
-    """
-    if is_torchs_stream(this.loader) and not has_state(this.loader):
-        for name, part in state.parts.items():
-            if part is this.loader.dataset:
-                return _refuse_moving_state(name, part, this.batches, this.index)
-    return this.batches
-
-
-def _refuse_moving_state(name: str, stream: Any, batches: Iterator[Any], first_index: int) -> Iterator[Any]:
-    before = pickle.dumps(parts.read(stream))
-    for index, batch in enumerate(batches, first_index):
-        tree = parts.read(stream)
-        has_moved = index > 0 and pickle.dumps(tree) != before  # with its first batch, a stream may count its epochs
-        if has_moved or has_tensors(tree):
-            raise TrainingRefused(
-                f"A resume could not rewind the stream {name!r}, because its DataLoader has no state. Leave that "
-                "stream out of the dict. To resume it from its own state, use torchdata's StatefulDataLoader."
-            )
-        yield batch
-        before = pickle.dumps(parts.read(stream))  # the script may change it in a step
 
 
 class LastingPasses:
