@@ -1,5 +1,7 @@
 """A stream in the dict, whose loader has no state: it resumes exactly, or is refused."""
 
+from itertools import islice, product
+
 import pytest
 import torch
 from torch.utils.data import ChainDataset, DataLoader, IterableDataset
@@ -78,10 +80,24 @@ class CountsInATensor(Stream):
         return {"epochs": torch.tensor(self.epochs)}
 
 
+class CountsInATensorAtOnce(CountsInATensor):
+    def __iter__(self):
+        self.epochs += 1
+        return self.draw()
+
+
+class Endless(HasPosition):
+    def __iter__(self):
+        while True:
+            self.samples += 1
+            yield torch.rand(2, generator=torch.Generator().manual_seed(self.samples))
+
+
 LOADERS = {
     "directly": lambda stream: DataLoader(stream, 3),
     "in a wrapper": lambda stream: DataLoader(ChainDataset([stream]), 3),
-    "in a generator": lambda stream: (2 * batch for batch in DataLoader(stream, 3)),
+    "after another": lambda stream: DataLoader(ChainDataset([Stream(), stream]), 6),
+    "a slice": lambda stream: islice(DataLoader(stream, 3), 6),
 }
 
 
@@ -97,8 +113,13 @@ def make_script(kind, reading="directly", epoch_count=3, is_named=True):
     return script
 
 
-@pytest.mark.parametrize("reading", LOADERS)
-@pytest.mark.parametrize("kind", [HasPosition, HasShard, CountsInATensor])
+@pytest.mark.parametrize(
+    ("kind", "reading"),
+    [
+        *product([HasPosition, HasShard, CountsInATensor, CountsInATensorAtOnce], ["directly"]),
+        *product([HasPosition, HasShard, CountsInATensor], ["in a wrapper", "after another"]),
+    ],
+)
 def test_a_state_that_a_resume_could_not_rewind_is_refused(tmp_path, kind, reading):
     with pytest.raises(TrainingRefused, match=REFUSAL):
         run(make_script(kind, reading), tmp_path, every=None)
@@ -114,15 +135,22 @@ def test_a_refused_job_resumes_exactly_once_its_stream_is_left_out(tmp_path):
     expect_same(resumed.result, run(mended, None).result)
 
 
-def test_a_state_that_first_moves_after_a_resume_is_refused_too(tmp_path):
+@pytest.mark.parametrize("step", [1, 3], ids=["later", "with the first batch"])
+def test_a_state_that_first_moves_after_a_resume_is_refused_too(tmp_path, step):
     script = make_script(HasShard, epoch_count=1)
-    run(script, tmp_path, every=None, notice_in=1)
+    run(script, tmp_path, every=None, notice_in=step)
     with pytest.raises(TrainingRefused, match=REFUSAL):
         run(script, tmp_path, every=None)
 
 
 @pytest.mark.parametrize("step", [8, 11, 12], ids=["within a pass", "before its last batch", "after it"])
-@pytest.mark.parametrize("reading", LOADERS)
-@pytest.mark.parametrize("kind", [Stream, CountsAtItsEnd, CountsInAnObject, HasConstantTensor])
-def test_a_state_without_a_position_resumes_exactly(tmp_path, kind, reading, step):
+@pytest.mark.parametrize(
+    ("kind", "reading"),
+    [
+        *product([Stream, CountsAtItsEnd, CountsInAnObject], ["directly", "in a wrapper", "after another"]),
+        (HasConstantTensor, "in a wrapper"),
+        (Endless, "a slice"),
+    ],
+)
+def test_a_state_that_a_resume_can_rewind_is_exact(tmp_path, kind, reading, step):
     expect_exact_resume(make_script(kind, reading), tmp_path, every=None, notice_in=step, after=step)

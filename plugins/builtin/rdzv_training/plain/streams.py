@@ -12,37 +12,40 @@ import torch
 from torch.utils.data import IterableDataset
 
 from rdzv_launcher.for_training import TrainingRefused
-from rdzv_training.plain import parts, passes
+from rdzv_training.plain import parts
 from rdzv_training.plain.checksums import sum_tensors
 from rdzv_training.plain.passes import Pass
 from rdzv_training.plain.state import State
 from rdzv_training.plain.trees import has_tensors
+from rdzv_training.state.loaders import has_state, is_torchs_stream
 
 
 def watch_named_streams(state: State, this: Pass) -> Iterator[Any]:
     """Return the batches of the pass. It watches all streams in the dict, because the loader may read a wrapper."""
     batches = this.batches
-    if passes.has_indices(this.loader) or passes.resumes_itself(this.loader):
-        return batches
-
-    for name, part in state.parts.items():
-        if isinstance(part, IterableDataset):
-            batches = _watch(name, part, batches, this.index)
+    if is_torchs_stream(this.loader) and not has_state(this.loader):
+        for name, part in state.parts.items():
+            if isinstance(part, IterableDataset):
+                batches = _watch(name, part, batches, is_wrapped=part is not this.loader.dataset, index=this.index)
     return batches
 
 
-def _watch(name: str, stream: Any, batches: Iterator[Any], first_index: int) -> Iterator[Any]:
-    """A stream may count its epochs with the first batch or the last, unless it has tensors: no moment rewinds them."""
-    before = _encode_state(stream)
+def _watch(name: str, stream: Any, batches: Iterator[Any], *, is_wrapped: bool, index: int) -> Iterator[Any]:
+    """A stream may count its epochs: once, and with the last batch. No moment could rewind a state with tensors."""
+    # The loader's own stream has that one move at the start of its pass, perhaps in iter(), where we do not see it.
+    has_counted = not is_wrapped and index > 0
+    before = _encode_state(stream) if is_wrapped or has_counted else None
     must_be_over = False
-    for index, batch in enumerate(batches, first_index):
+
+    for batch in batches:
         has_moved = _encode_state(stream) != before
         if must_be_over or (has_moved and has_tensors(parts.read(stream))):
             raise TrainingRefused(
-                f"A resume could not rewind the stream {name!r}, because its loader has no state. Leave that stream "
-                "out of the dict. To resume it from its own state, use torchdata's StatefulDataLoader."
+                f"A resume could not rewind the stream {name!r}, because its DataLoader has no state. Leave that "
+                "stream out of the dict. To resume it from its own state, use torchdata's StatefulDataLoader."
             )
-        must_be_over = has_moved and index > 0
+        must_be_over = has_moved and has_counted
+        has_counted |= has_moved
 
         yield batch
         before = _encode_state(stream)  # the script may change it in a step
