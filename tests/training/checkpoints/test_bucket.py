@@ -360,6 +360,7 @@ def test_a_start_says_what_it_waits_for(bucket, linked, monkeypatch, caplog):
         eventually("the warning", lambda: f"Still waiting for {bucket.url}" in caplog.text, within=60)
         linked.release()
     assert starting.result().step == 0
+    finish(starting.result())  # or its claim would outlast the link
 
 
 @only_on("s3", "az")  # in Cloud Storage, a job that may not delete cannot rewrite its claim either
@@ -435,6 +436,7 @@ def test_an_upload_a_download_and_a_start_outlast_an_outage(bucket, linked):
     uploading.result()
     assert random.getstate() == random_state
     assert starting.result().step == 0
+    finish(starting.result())  # or its claim would outlast the link
     assert (downloading.result() / "weights").read_bytes() == weights
     assert (find_latest(f"{bucket.url}-2") / "weights").read_bytes() == weights
 
