@@ -58,6 +58,9 @@ KUBELET = {
     "failSwapOn": False,
     "makeIPTablesUtilChains": False,
     "resolvConf": "/dev/null",
+    # By default, a kubelet takes no pod and deletes images if a disk is 85 % full, however large it is.
+    "evictionHard": {"nodefs.available": "1Gi", "imagefs.available": "1Gi"},
+    "imageGCHighThresholdPercent": 100,
 }
 
 
