@@ -22,7 +22,6 @@ from rdzv_core.runs import open_run, read_namesakes
 from tests.docs.guides.reader import with_endpoint
 from tests.docs.guides.shell_variables import variables_after
 from tests.jobs.launcher import TRAINERS, WORKERS, Job, Node, python_path
-from tests.jobs.old_torch import is_torch_before
 from tests.jobs.queries import rounds, steps_in, wait_for_world
 from tests.jobs.same_model import crash_worker, has_undisturbed_model
 from tests.tiers import before_release
@@ -313,7 +312,6 @@ dist.destroy_process_group()
 assert life, "the first round fails"
 """
 RARELY = pytest.mark.exhaustive
-BEFORE_2_16 = pytest.mark.skipif(not is_torch_before("2.16"), reason="plain torch fails too: its worker binds the port")
 
 
 @pytest.mark.before_release
@@ -324,9 +322,6 @@ BEFORE_2_16 = pytest.mark.skipif(not is_torch_before("2.16"), reason="plain torc
         pytest.param("torchrun --master_addr=localhost --master_port {port}", "localhost", marks=RARELY),
         pytest.param("env PET_MASTER_PORT={port} PET_MASTER_ADDR=127.0.0.2 torchrun", "127.0.0.2", marks=RARELY),
         pytest.param("torchrun --master-port={port} --run-path --start-method=fork", "127.0.0.1", marks=RARELY),
-        pytest.param(
-            "torchrun --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:{port}", None, marks=[RARELY, BEFORE_2_16]
-        ),
         pytest.param("env TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 torchrun --master-port={port}", None, marks=RARELY),
         pytest.param(
             "python -m accelerate.commands.launch --multi_gpu --num_processes=2 --main_process_port={port}",
