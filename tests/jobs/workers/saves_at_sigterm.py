@@ -14,11 +14,12 @@ import torch.distributed as dist
 
 folder = Path(sys.argv[1])
 save_seconds = float(sys.argv[2])
+asks = "asks" in sys.argv[3:]
 signals = []
 
 
 def has_notice():
-    if "asks" not in sys.argv[3:]:
+    if not asks:
         return False
 
     from rdzv_core import worker
@@ -41,6 +42,8 @@ if not shard.exists():
     (folder / f"trains-{dist.get_rank()}").touch()
     while not must_any_rank_stop():
         time.sleep(0.1)
+    while not asks and not signals:  # another launcher may have been the first to send its signal
+        time.sleep(0.01)
     time.sleep(save_seconds)
     shard.write_text(f"signals: {len(signals)}")
 
