@@ -75,6 +75,25 @@ class HasShard(Stream):
         return {"shard": self.samples // 10}
 
 
+class HasTwoShards(Stream):
+    """Its position moves once in a pass, as a count of epochs does. It applies a loaded one at its next pass."""
+
+    def __init__(self):
+        self.shard = self.first_shard = 0
+
+    def __iter__(self):
+        first, self.first_shard = self.first_shard, 0
+        for self.shard in range(first, 2):
+            yield from torch.rand(9, 2, generator=torch.Generator().manual_seed(self.shard))
+        self.shard = 0
+
+    def state_dict(self):
+        return {"shard": self.shard}
+
+    def load_state_dict(self, tree):
+        self.shard = self.first_shard = tree["shard"]
+
+
 class CountsInATensor(Stream):
     def state_dict(self):
         return {"epochs": torch.tensor(self.epochs)}
@@ -148,6 +167,7 @@ def test_a_state_that_first_moves_after_a_resume_is_refused_too(tmp_path, step):
     ("kind", "reading"),
     [
         *product([Stream, CountsAtItsEnd, CountsInAnObject], ["directly", "in a wrapper", "after another"]),
+        (HasTwoShards, "in a wrapper"),
         (HasConstantTensor, "in a wrapper"),
         (Endless, "a slice"),
     ],

@@ -19,6 +19,7 @@ from rdzv_training.plain.passes import Pass
 from rdzv_training.plain.reading import Reader
 from rdzv_training.plain.records import Moment, Unit
 from rdzv_training.plain.state import State
+from rdzv_training.plain.streams import omit_arrived_streams
 from rdzv_training.state.loaders import start_pass
 
 logger = logging.getLogger("rdzv_core.worker")
@@ -92,7 +93,7 @@ class Resume:
         else:
             index = passes.count_done_batches(self.position, loader, self._world)
             batches = passes.resume(loader, index, had_processes=had_processes)
-        self._restore(self.way.at_save, loader)
+        self._restore(omit_arrived_streams(self.way.at_save, State(self._named)), loader)
 
         global_batch = passes.count_global_batch(loader, self._world)
         if global_batch and self.position.global_batch not in (0, global_batch):
