@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -11,6 +12,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from http import HTTPStatus
 from http.client import HTTPConnection
@@ -23,6 +25,7 @@ import pytest
 
 from rdzv_core.kit.servers import ProgramServer
 from tests.conda import conda_program
+from tests.jobs.fork_server import enter_network
 from tests.jobs.lan import in_namespace, ip
 
 KEY = "dummydummy"
@@ -214,11 +217,17 @@ def isolated_server(make_server: Callable[[], Any] = Minio) -> Iterator[Any]:
             for variable, value in variables.items():
                 patch.setenv(variable, value)
             _configure_fsspec(variables, patch)
-            fsspec.asyn.reset_lock()  # fsspec's thread of an earlier test is in another network
+            fsspec.asyn.sync(fsspec.asyn.get_loop(), _move_loop, name)
             forget_clients(server.scheme)
             yield server
     finally:
         subprocess.run(["ip", "netns", "delete", name], check=True)
+
+
+async def _move_loop(namespace: str) -> None:
+    """fsspec keeps its one loop. With a second, the garbage collector could close a client in the wrong one."""
+    enter_network(f"/run/netns/{namespace}")
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())  # the old threads are in another network
 
 
 def _configure_fsspec(variables: dict[str, str], patch: pytest.MonkeyPatch) -> None:
